@@ -23,7 +23,7 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-func TestAWatchEndsWhenItsUserLosesThePermission(t *testing.T) {
+func TestRevokedPermissionCancelsWatch(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		a := nobody(c)
 		watch := func(as asker) *Stream {
@@ -85,7 +85,7 @@ func TestAWatchEndsWhenItsUserLosesThePermission(t *testing.T) {
 	}, cheap...)
 }
 
-func TestAForbiddenWatchOfPythonGetsAnErrorAndTheOtherWatchesGoOn(t *testing.T) {
+func TestForbiddenPythonWatchFailsAndOtherWatchesContinue(t *testing.T) {
 	NeedsEtched(t)
 	server := Start(t, Etched, cheap...)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -130,7 +130,7 @@ func TestAForbiddenWatchOfPythonGetsAnErrorAndTheOtherWatchesGoOn(t *testing.T) 
 	require.Equal(t, "other", string(next.Events[0].Kv.Key))
 }
 
-func TestEnablingAuthenticationEndsOnlyTheWatchesOfClientsWithoutAPassword(t *testing.T) {
+func TestEnablingAuthEndsOnlyUnauthenticatedWatches(t *testing.T) {
 	NeedsEtched(t)
 	server := Start(t, Etched, cheap...)
 	connect := func(user string) *clientv3.Client {
@@ -159,7 +159,7 @@ func TestEnablingAuthenticationEndsOnlyTheWatchesOfClientsWithoutAPassword(t *te
 	require.NoError(t, ctx.Err(), "the server has ended the watch")
 }
 
-func TestObservingAnElectionEndsWithThePermission(t *testing.T) {
+func TestObserveEndsWhenPermissionIsLost(t *testing.T) {
 	NeedsEtched(t)
 	OnBoth(t, func(c *Case) {
 		c.Put("a/1", "leader")
@@ -205,7 +205,7 @@ func below(order pb.RangeRequest_SortOrder) *pb.RangeRequest {
 	return &pb.RangeRequest{Key: []byte("p/"), RangeEnd: []byte("p0"), SortOrder: order}
 }
 
-func TestTheStartLogsTheBudgetsThatFollowFromTheLimits(t *testing.T) {
+func TestStartupLogsBudgetsDerivedFromLimits(t *testing.T) {
 	server, _ := limited(t, "256MiB", 0)
 	line := regexp.MustCompile(".*chose budgets.*").FindString(server.Log())
 	for _, field := range []string{`"memory-limit-bytes":268435456`, `"memory-limit-source":"GOMEMLIMIT"`, `"cores":1`,
@@ -214,7 +214,7 @@ func TestTheStartLogsTheBudgetsThatFollowFromTheLimits(t *testing.T) {
 	}
 }
 
-func TestKeysThatDoNotFitIntoTheLimitAreWarnedOf(t *testing.T) {
+func TestKeysExceedingMemoryLimitLogWarning(t *testing.T) {
 	server, kv := limited(t, "1MiB", 0)
 	const warning = "the keys alone need more than the memory limit"
 	require.NotContains(t, server.Log(), "the keys alone")
@@ -244,7 +244,7 @@ func stalled[A proto.Message](t *testing.T, server *Server, path string, request
 }
 
 // With this limit, each of these answers takes all the memory for its kind.
-func TestSlowReadersHoldNobodyUpAndStillGetTheirAnswers(t *testing.T) {
+func TestSlowReadersDoNotBlockOthersAndGetFullResponses(t *testing.T) {
 	const count = 90
 	server, kv := limited(t, "64MiB", count)
 	ctx, cancel := context.WithTimeout(t.Context(), 8*Deadline)
@@ -271,7 +271,7 @@ func TestSlowReadersHoldNobodyUpAndStillGetTheirAnswers(t *testing.T) {
 	require.Equal(t, digest(inOrder), digest(inTxn().Responses[0].GetResponseRange()))
 }
 
-func TestAnAnswerMayExceedGOMEMLIMIT(t *testing.T) {
+func TestResponseMayExceedGOMEMLIMIT(t *testing.T) {
 	const count = 20
 	_, kv := limited(t, "1MiB", count)
 	sorted, err := kv.Range(t.Context(), below(pb.RangeRequest_DESCEND))
@@ -282,7 +282,7 @@ func TestAnAnswerMayExceedGOMEMLIMIT(t *testing.T) {
 	require.Len(t, deleted.PrevKvs, count)
 }
 
-func TestAnAnswerThatCannotFitIntoTheLimitIsRefusedBeforeAnythingIsWritten(t *testing.T) {
+func TestResponseOverMemoryLimitIsRejectedBeforeAnyWrite(t *testing.T) {
 	const count = 40
 	_, kv := limitedBy(t, InMockCgroup(t, 8<<20), count)
 	list := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: below(pb.RangeRequest_NONE)}}
@@ -305,7 +305,7 @@ func TestAnAnswerThatCannotFitIntoTheLimitIsRefusedBeforeAnythingIsWritten(t *te
 	require.Len(t, all.Kvs, count)
 }
 
-func TestOnlyTheRealSizeOfAnAnswerRefusesIt(t *testing.T) {
+func TestMemoryLimitCountsOnlyActualResponseSize(t *testing.T) {
 	_, kv := limitedBy(t, InMockCgroup(t, 8<<20), 40)
 	list := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: below(pb.RangeRequest_NONE)}}
 	deletion := &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte("p/"), RangeEnd: []byte("p/039")}}}
@@ -327,7 +327,7 @@ func TestOnlyTheRealSizeOfAnAnswerRefusesIt(t *testing.T) {
 	}
 }
 
-func TestAStrangerDoesNotLearnWhichRangesAreLarge(t *testing.T) {
+func TestLoginIsCheckedBeforeResponseSize(t *testing.T) {
 	server, kv := limitedBy(t, InMockCgroup(t, 8<<20), 40)
 	auth := pb.NewAuthClient(server.Dial(t))
 	_, err := auth.UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "root", Options: &authpb.UserAddOptions{NoPassword: true}})

@@ -9,7 +9,7 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-func TestAFirstStartWarnsOfNoDefault(t *testing.T) {
+func TestDefaultFirstStartLogsNoWarnings(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	s := Start(t, Etched, "--name=default", "--warning-apply-duration=1h")
@@ -21,7 +21,7 @@ func TestAFirstStartWarnsOfNoDefault(t *testing.T) {
 	}
 }
 
-func TestAStartWarnsOnlyIfThePeerPortAcceptsTheCAOfClients(t *testing.T) {
+func TestStartupWarnsOnlyIfPeerPortTrustsClientCA(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	ca, namesake := root("ca", p256()), root("ca", p256())
@@ -50,7 +50,7 @@ func TestAStartWarnsOnlyIfThePeerPortAcceptsTheCAOfClients(t *testing.T) {
 	}
 }
 
-func TestTheRefusalOfAShortKeyNamesItsSize(t *testing.T) {
+func TestShortRSAKeyErrorNamesKeySize(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	flags := newFolder(t).serverPair(root("ca", p256()).sign("server", rsaKey(1024)))

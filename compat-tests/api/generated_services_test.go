@@ -14,7 +14,7 @@ import (
 )
 
 // tonic has its own decoder, error texts and limit of 4 MiB. A client must notice none of them.
-func TestGeneratedServicesReadRequestsAsEtcdDoes(t *testing.T) {
+func TestGeneratedServicesDecodeRequestsLikeEtcd(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		const unknown = 1000
 		large := protowire.AppendBytes(protowire.AppendTag(nil, unknown, protowire.BytesType), make([]byte, 5<<20))

@@ -16,7 +16,7 @@ import (
 )
 
 // etcd serves 105 clients under this limit.
-func TestALowLimitOfOpenFilesLeavesFilesForManyClients(t *testing.T) {
+func TestLowOpenFileLimitStillServesManyClients(t *testing.T) {
 	t.Parallel()
 	limited := func(program string) []string { return []string{"prlimit", "--nofile=256:256", program} }
 	server := StartBy(t, Etched, Way{Through: limited})
@@ -34,7 +34,7 @@ func TestALowLimitOfOpenFilesLeavesFilesForManyClients(t *testing.T) {
 	require.NoError(t, err)
 }
 
-func TestAVolumeThatReportsNoSizeIsNotFull(t *testing.T) {
+func TestVolumeReportingZeroSizeAcceptsWrites(t *testing.T) {
 	needsRoot(t)
 	t.Parallel()
 	for _, flag := range []string{"--data-dir", "--wal-dir"} {
@@ -51,7 +51,7 @@ func TestAVolumeThatReportsNoSizeIsNotFull(t *testing.T) {
 	}
 }
 
-func TestTheServerGetsNoTransparentHugePages(t *testing.T) {
+func TestTransparentHugePagesAreDisabled(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", Start(t, Etched).Pid()))
@@ -68,7 +68,7 @@ int flock(int file, int how) {
 	return fcntl(file, how & LOCK_NB ? F_OFD_SETLK : F_OFD_SETLKW, &all);
 }`
 
-func TestAFirstStartThatWasKilledCanBeRepeatedOnNFS(t *testing.T) {
+func TestKilledFirstStartCanBeRetriedOnNFS(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	dir := t.TempDir()
@@ -77,7 +77,7 @@ func TestAFirstStartThatWasKilledCanBeRepeatedOnNFS(t *testing.T) {
 	StartIn(t, Etched, []string{Preload(t, nfsLocksSource)}, "--data-dir="+dir)
 }
 
-func TestAStoreOnAReadOnlyMountOfNFSIsReadUnlessItIsInUse(t *testing.T) {
+func TestStoreOnReadOnlyNFSMountIsReadableUnlessInUse(t *testing.T) {
 	NeedsEtched(t)
 	needsRoot(t)
 	t.Parallel()
@@ -97,7 +97,7 @@ func TestAStoreOnAReadOnlyMountOfNFSIsReadUnlessItIsInUse(t *testing.T) {
 	require.NoError(t, err, output)
 }
 
-func TestACipherSuiteThatIsNotSupportedIsNamedAndStopsOnlyAStartWithoutOthers(t *testing.T) {
+func TestUnsupportedCipherSuiteWarnsAndFailsOnlyIfNoneRemain(t *testing.T) {
 	t.Parallel()
 	const old = "TLS_RSA_WITH_AES_256_GCM_SHA384"
 	server := Start(t, Etched, "--peer-auto-tls", "--cipher-suites="+old+",TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256")

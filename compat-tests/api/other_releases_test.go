@@ -28,7 +28,7 @@ func startEtcd35AndEtched(t *testing.T, flags ...string) (old, own *Server) {
 	return Start(t, "etcd-3.5", flags...), Start(t, Etched, flags...)
 }
 
-func TestErrorsOfTheGatewayHaveTheFieldsOfEtcd35(t *testing.T) {
+func TestGatewayErrorFieldsMatchEtcd35(t *testing.T) {
 	old, own := startEtcd35AndEtched(t, "--max-request-bytes=1000")
 	fields := func(s *Server, path, body string) (fields map[string]any) {
 		response, err := http.Post(s.URL()+"/v3/"+path, "application/json", strings.NewReader(body))
@@ -50,7 +50,7 @@ func TestErrorsOfTheGatewayHaveTheFieldsOfEtcd35(t *testing.T) {
 		map[string]any{"code": 8.0, "grpc_code": 8.0, "http_code": 429.0, "http_status": "Too Many Requests"})
 }
 
-func TestKeysOnlyHasTheLeasesOfEtcd35(t *testing.T) {
+func TestKeysOnlyReturnsLeasesLikeEtcd35(t *testing.T) {
 	old, own := startEtcd35AndEtched(t)
 	leases := []int64{0, 7, 1 << 40, 1<<63 - 1}
 	ranges := func(s *Server) (found [][]*mvccpb.KeyValue) {
@@ -88,7 +88,7 @@ func TestKeysOnlyHasTheLeasesOfEtcd35(t *testing.T) {
 	}
 }
 
-func TestARevocationListIsReadInPEMAndInDER(t *testing.T) {
+func TestCRLIsReadAsPEMOrDER(t *testing.T) {
 	ca, file := NewAuthority(t), filepath.Join(t.TempDir(), "crl")
 	server, clients := ca.Sign(t, "server", "127.0.0.1"), []Pair{ca.Sign(t, "0"), ca.Sign(t, "1"), ca.Sign(t, "2")}
 	der := func(client int) []byte {
@@ -135,7 +135,7 @@ func TestARevocationListIsReadInPEMAndInDER(t *testing.T) {
 	}
 }
 
-func TestTheGateOfEtcd38AndAForgottenDebugVariableOnlyCauseWarnings(t *testing.T) {
+func TestEtcd38GateAndObsoleteDebugVariableOnlyWarn(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	s := StartIn(t, Etched, []string{"ETCD_DEBUG=true"}, "--feature-gates=NonBlockingDefrag=false")
@@ -147,7 +147,7 @@ func TestTheGateOfEtcd38AndAForgottenDebugVariableOnlyCauseWarnings(t *testing.T
 	require.Equal(t, http.StatusNotFound, response.StatusCode)
 }
 
-func TestTheLogOfBudgetsHasTheFieldsOfEachRelease(t *testing.T) {
+func TestBudgetLogKeepsReleasedFields(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	lines := Start(t, Etched).Lines("chose budgets of memory and threads")

@@ -11,14 +11,14 @@ import (
 )
 
 // With a config file, the server ignores the --data-dir of the unit. The unit also takes the capability to lock memory away.
-func TestTheUnitFitsTheSampleConfigFileAndLockedMemory(t *testing.T) {
+func TestSystemdUnitMatchesSampleConfigAndAllowsMemlock(t *testing.T) {
 	unit := string(need(os.ReadFile(unitFile)))
 	_, folder, _ := strings.Cut(unitCommand.FindString(unit), "--data-dir=")
 	require.Contains(t, string(need(os.ReadFile("../../packaging/etched.yaml"))), "\ndata-dir: "+folder+"\n")
 	require.Contains(t, unit, "\nLimitMEMLOCK=infinity\n")
 }
 
-func TestTheLocalClusterFindsWhatCargoServeBuilds(t *testing.T) {
+func TestLocalClusterScriptFindsCargoServeBinary(t *testing.T) {
 	target := t.TempDir()
 	require.NoError(t, os.MkdirAll(filepath.Join(target, "debug", "examples"), 0o755))
 	require.NoError(t, os.WriteFile(filepath.Join(target, "debug", "examples", "serve"), []byte("#!/bin/sh\necho found\n"), 0o755))

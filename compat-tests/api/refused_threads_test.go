@@ -12,7 +12,7 @@ import (
 )
 
 // A new server has no read threads, like one that has been idle.
-func TestTheServerServesWhileTheSystemRefusesThreads(t *testing.T) {
+func TestServerKeepsServingWhenThreadCreationFails(t *testing.T) {
 	NeedsEtched(t)
 	needsRoot(t)
 	t.Parallel()

@@ -36,7 +36,7 @@ func damageFile(t *testing.T, server *Server, mark []byte) {
 // A store of more than 256 MiB has a saved key index.
 //
 //test:long
-func TestALargeStoreStartsFromItsSavedIndexWithTheSameKeysAndFindsDamageLater(t *testing.T) {
+func TestLargeStoreStartsFromSavedIndexAndDetectsCorruptionLater(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	server := Start(t, Etched)

@@ -40,7 +40,7 @@ func reissued(m, issuer *made, apply change) *made {
 }
 
 // hasIrregularName is whether Go refuses a string in a name of this chain. etched is more lenient there, as
-// TestCertificatesThatOnlyGoRefusesKeepWorking shows.
+// TestPreviouslyAcceptedCertificatesKeepWorking shows.
 func hasIrregularName(client *made) bool {
 	return slices.ContainsFunc(append([]*made{client}, client.rest...), func(m *made) bool {
 		_, err := x509.ParseCertificate(m.cert.Raw)
@@ -85,7 +85,7 @@ func judgeAsGo(t *testing.T, trusted []*made, clients map[string]*made) {
 	assert.InDelta(t, 0.5, float64(accepted)/float64(len(clients)), 0.4, "the share of accepted clients")
 }
 
-func TestExtensionsCountAtEachPlaceOfAChainAsInGo(t *testing.T) {
+func TestExtensionsAtEachChainPositionAreVerifiedLikeGo(t *testing.T) {
 	t.Parallel()
 	ca := root("ca", p256())
 	trusted, clients := []*made{ca}, map[string]*made{}
@@ -146,7 +146,7 @@ func TestExtensionsCountAtEachPlaceOfAChainAsInGo(t *testing.T) {
 	judgeAsGo(t, append(trusted, constrained), clients)
 }
 
-func TestConstraintsOnURIsAndMailAddressesCountAsInGo(t *testing.T) {
+func TestURIAndEmailConstraintsAreVerifiedLikeGo(t *testing.T) {
 	t.Parallel()
 	ca := root("ca", p256())
 	trusted, clients, names, constraints := []*made{ca}, map[string]*made{}, map[string]change{}, map[string]change{}
@@ -194,7 +194,7 @@ func TestConstraintsOnURIsAndMailAddressesCountAsInGo(t *testing.T) {
 	judgeAsGo(t, append(trusted, top), clients)
 }
 
-func TestPoliciesOfAChainCountAsInGo(t *testing.T) {
+func TestChainPoliciesAreVerifiedLikeGo(t *testing.T) {
 	t.Parallel()
 	dice, ca, clients := seeded.New(seeded.NewPCG(1, 1)), root("ca", p256()), map[string]*made{}
 	sequence := func(content string) string { return fmt.Sprintf("30%02x%s", len(content)/2, content) }

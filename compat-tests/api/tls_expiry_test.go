@@ -20,7 +20,7 @@ func daysLeft(days int) change {
 	return func(c *x509.Certificate) { c.NotAfter = time.Now().AddDate(0, 0, days) }
 }
 
-func TestTheLogAndTheMetricsNameCertificatesThatExpireSoon(t *testing.T) {
+func TestExpiringCertificatesAppearInLogAndMetrics(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	files, ca := newFolder(t), root("old ca", p256(), daysLeft(20))
@@ -44,7 +44,7 @@ func TestTheLogAndTheMetricsNameCertificatesThatExpireSoon(t *testing.T) {
 	require.NotContains(t, metricsFor(ca.sign("billing", p256(), daysLeft(300))), "billing")
 }
 
-func TestARunningServerRenewsItsGeneratedCertificate(t *testing.T) {
+func TestRunningServerRenewsAutoTLSCertificate(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	s := Start(t, Etched, bothOnOne, "--auto-tls")
@@ -61,7 +61,7 @@ func TestARunningServerRenewsItsGeneratedCertificate(t *testing.T) {
 	})
 }
 
-func TestACaFileWithoutACertificateIsLogged(t *testing.T) {
+func TestCAFileWithoutCertificateIsLogged(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	files, ca := newFolder(t), root("ca", p256())
@@ -70,7 +70,7 @@ func TestACaFileWithoutACertificateIsLogged(t *testing.T) {
 	require.NotEmpty(t, s.Lines("the CA file has no certificate"))
 }
 
-func TestChecksOfAPortThatResetTheirConnectionCauseNoWarning(t *testing.T) {
+func TestPortProbesThatResetConnectionLogNoWarning(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	s := Start(t, Etched, "--listen-client-urls=https://<client>", "--auto-tls", "--log-level=debug")

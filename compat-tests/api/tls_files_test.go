@@ -237,7 +237,7 @@ func TestIgnoredPartsOfCAAndCRLFilesAreLoggedOnce(t *testing.T) {
 	assert.Equal(t, 2, warnings(), "at the start")
 }
 
-func TestTheKeyExchangeIsTheSameAsInEtcd(t *testing.T) {
+func TestKeyExchangeMatchesEtcd(t *testing.T) {
 	ca := root("ca", p256())
 	OnBoth(t, func(c *Case) {
 		groups := []tls.CurveID{tls.X25519MLKEM768, tls.X25519, tls.CurveP256, tls.CurveP384}

@@ -136,7 +136,7 @@ func commonName(tag byte, value string) change {
 	return func(c *x509.Certificate) { c.RawSubject = element(tagSequence, element(tagSet, pair)) }
 }
 
-func TestStringTypesOfNamesCountAsInGo(t *testing.T) {
+func TestNameStringTypesAreVerifiedLikeGo(t *testing.T) {
 	t.Parallel()
 	variants := map[string]variant{}
 	// UTF8, Numeric, Printable, T61, IA5, Visible, Universal and BMP.
@@ -149,7 +149,7 @@ func TestStringTypesOfNamesCountAsInGo(t *testing.T) {
 }
 
 // Release 0.1.2 accepted these, so an upgrade must not lock their holders out. The refused ones limit that leniency.
-func TestCertificatesThatOnlyGoRefusesKeepWorking(t *testing.T) {
+func TestPreviouslyAcceptedCertificatesKeepWorking(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	ca := root("ca", p256())
@@ -193,7 +193,7 @@ func TestCertificatesThatOnlyGoRefusesKeepWorking(t *testing.T) {
 	}
 }
 
-func TestDatesCountAsInGo(t *testing.T) {
+func TestCertDatesVerifyLikeGo(t *testing.T) {
 	t.Parallel()
 	date := func(text string) []byte {
 		if digits, isLong := strings.CutPrefix(text, "long "); isLong {
@@ -219,7 +219,7 @@ func TestDatesCountAsInGo(t *testing.T) {
 	judgeAtEachPlace(t, variants)
 }
 
-func TestUnusualFieldsCountAsInGo(t *testing.T) {
+func TestUnusualCertFieldsVerifyLikeGo(t *testing.T) {
 	t.Parallel()
 	inserted := func(position int, digits string) variant {
 		return variant{fields: func(fields [][]byte) [][]byte { return slices.Insert(fields, position, fromHex(digits)) }}
@@ -255,7 +255,7 @@ func TestUnusualFieldsCountAsInGo(t *testing.T) {
 	judgeAtEachPlace(t, variants)
 }
 
-func TestParametersOfRSASignaturesCountAsInGo(t *testing.T) {
+func TestRSASignatureParametersAreVerifiedLikeGo(t *testing.T) {
 	t.Parallel()
 	ca := root("ca", rsaKey(2048))
 	clients := map[string]*made{}
@@ -280,7 +280,7 @@ func TestParametersOfRSASignaturesCountAsInGo(t *testing.T) {
 	judgeAsGo(t, []*made{ca}, clients)
 }
 
-func TestOddNamesUnderConstraintsCountAsInGo(t *testing.T) {
+func TestUnusualNamesUnderConstraintsVerifyLikeGo(t *testing.T) {
 	t.Parallel()
 	ca := root("ca", p256())
 	clients := map[string]*made{}
@@ -331,7 +331,7 @@ func TestOddNamesUnderConstraintsCountAsInGo(t *testing.T) {
 }
 
 // The CAs have few names and keys, and sign each other at random. So there are loops, namesakes and several paths.
-func TestPathsThroughCrossSignedAuthoritiesCountAsInGo(t *testing.T) {
+func TestCrossSignedCAPathsAreVerifiedLikeGo(t *testing.T) {
 	t.Parallel()
 	dice := seeded.New(seeded.NewPCG(Seed(t), 2))
 	limits := []change{
@@ -368,7 +368,7 @@ func TestPathsThroughCrossSignedAuthoritiesCountAsInGo(t *testing.T) {
 	judgeAsGo(t, []*made{holders[0], deep}, clients)
 }
 
-func TestSignedCertificatesWithAChangedByteCountAsInGo(t *testing.T) {
+func TestMutatedCertificatesAreVerifiedLikeGo(t *testing.T) {
 	t.Parallel()
 	dice := seeded.New(seeded.NewPCG(Seed(t), 3))
 	names := element(tagSequence, element(tagHost, "*.b.test"), element(tagURI, "s://u@a.b.test:1/p?q#f"),
@@ -409,7 +409,7 @@ func TestSignedCertificatesWithAChangedByteCountAsInGo(t *testing.T) {
 	judgeAsGo(t, []*made{ca}, clients)
 }
 
-func TestACommonNameOfEachStringTypeSelectsTheUserAndTheMember(t *testing.T) {
+func TestCommonNameOfAnyStringTypeIdentifiesUserAndPeer(t *testing.T) {
 	const user = "my_\u00e4pp"
 	const inBMP = "\x00m\x00y\x00_\x00\xe4\x00p\x00p"
 	files := newFolder(t)

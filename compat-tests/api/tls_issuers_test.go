@@ -82,7 +82,7 @@ cfssl gencert -renewca -ca ca.pem -ca-key ca-key.pem | cfssljson -bare trust-ren
 `
 
 // kubeadm's certificates are tested in kube/kubeadm_life_test.go.
-func TestChainsFromRealToolsGetTheSameVerdictAsInEtcd(t *testing.T) {
+func TestOpenSSLAndCFSSLChainsAreVerifiedLikeEtcd(t *testing.T) {
 	t.Parallel()
 	for tool, script := range map[string]string{"openssl": opensslScript, "cfssl": cfsslScript} {
 		t.Run(tool, func(t *testing.T) {

@@ -45,7 +45,7 @@ func stoppedMember(t *testing.T, learners ...string) string {
 	return server.DataDir
 }
 
-func TestACheckBeforeTheMoveNamesCertificatesThatOnlyEtcdAccepts(t *testing.T) {
+func TestMigrateCheckReportsCertificatesOnlyEtcdAccepts(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	// etcd looks up the host of a learner, so the test has its own name server.

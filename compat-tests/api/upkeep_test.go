@@ -29,7 +29,7 @@ func takesWrites(t *testing.T, kv pb.KVClient) bool {
 }
 
 //test:long
-func TestAfterADeletionAndACompactionWritesWorkAndTheFileShrinksWithoutACommand(t *testing.T) {
+func TestFullStoreRecoversAndShrinksAfterDeleteAndCompact(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	onVolume := func(megabytes int) func(*testing.T) *Server {
@@ -63,7 +63,7 @@ func TestAfterADeletionAndACompactionWritesWorkAndTheFileShrinksWithoutACommand(
 	}
 }
 
-func TestAMemberDisarmsItsAlarmAfterAStartWithALargerQuota(t *testing.T) {
+func TestNoSpaceAlarmClearsAfterRestartWithLargerQuota(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	server := Start(t, Etched, "--quota-backend-bytes=2000000")
@@ -75,7 +75,7 @@ func TestAMemberDisarmsItsAlarmAfterAStartWithALargerQuota(t *testing.T) {
 }
 
 // The file shrinks later than an alarm would end.
-func TestWithoutItsGateAnAlarmStays(t *testing.T) {
+func TestAlarmStaysWithoutAutoDisarm(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	server := Start(t, Etched, "--quota-backend-bytes=30000000", "--feature-gates=AutoDisarm=false")
@@ -86,7 +86,7 @@ func TestWithoutItsGateAnAlarmStays(t *testing.T) {
 	require.False(t, takesWrites(t, kv))
 }
 
-func TestTheStoreIsCheckedAfterAStartAndAReadOfLaterDamageEndsTheServer(t *testing.T) {
+func TestStoreIsCheckedAtStartupAndLaterCorruptReadStopsServer(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	server := Start(t, Etched)
@@ -120,7 +120,7 @@ func TestTheStoreIsCheckedAfterAStartAndAReadOfLaterDamageEndsTheServer(t *testi
 	require.Contains(t, server.Log(), "is damaged")
 }
 
-func TestAStoreThatNobodyCompactsWarnsBeforeItIsFull(t *testing.T) {
+func TestUncompactedStoreWarnsBeforeReachingQuota(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	server := Start(t, Etched, "--quota-backend-bytes=4000000")
@@ -131,7 +131,7 @@ func TestAStoreThatNobodyCompactsWarnsBeforeItIsFull(t *testing.T) {
 	require.True(t, strings.HasSuffix(line.Text("time-left"), "s"), line)
 }
 
-func TestWithItsGateTheLeaderCompactsTheOldestRevisionsNearTheQuota(t *testing.T) {
+func TestCompactNearQuotaCompactsOldestRevisions(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	server := Start(t, Etched, "--quota-backend-bytes=4000000", "--feature-gates=CompactNearQuota=true")

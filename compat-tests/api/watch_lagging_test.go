@@ -11,7 +11,7 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-func TestAResumedWatcherWithASlowClientOutlivesACompaction(t *testing.T) {
+func TestSlowResumedWatcherSurvivesCompaction(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		const last = 101
 		for range last - 1 {
@@ -42,7 +42,7 @@ func TestAResumedWatcherWithASlowClientOutlivesACompaction(t *testing.T) {
 	})
 }
 
-func TestAClientThatRepeatsACompactedWatchIsSlowedDown(t *testing.T) {
+func TestRepeatedCompactedWatchesAreThrottled(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Put("k", "1")
 		Call(c, c.KV.Compact, &pb.CompactionRequest{Revision: c.Put("k", "2").Header.Revision})

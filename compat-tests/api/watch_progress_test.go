@@ -65,7 +65,7 @@ func (s *progressStream) write() {
 	s.receiveUntil(func(response *pb.WatchResponse) bool { return len(response.Events) > 0 })
 }
 
-func TestAfterAProgressRequestWatchersAreNotifiedOfWritesAtAnyMember(t *testing.T) {
+func TestProgressRequestEnablesNotificationsOnEveryMember(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	members := StartCluster(t, []Kind{Etched, Etched, Etched}).Members
@@ -85,7 +85,7 @@ func TestAfterAProgressRequestWatchersAreNotifiedOfWritesAtAnyMember(t *testing.
 	}
 }
 
-func TestWithoutTheGateAProgressRequestGetsOnlyItsResponse(t *testing.T) {
+func TestProgressRequestGetsOneResponseWithoutEagerProgress(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	server := Start(t, Etched, "--feature-gates=EagerWatchProgress=false")
@@ -97,7 +97,7 @@ func TestWithoutTheGateAProgressRequestGetsOnlyItsResponse(t *testing.T) {
 	require.Empty(t, s.notified)
 }
 
-func TestAProgressRequestDuringTheCatchUpIsAnsweredAfterTheEvents(t *testing.T) {
+func TestProgressRequestDuringCatchUpIsAnsweredAfterEvents(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	const writes = 50

@@ -13,7 +13,7 @@ import (
 )
 
 // Hanging logs stand for a load under which the member does not catch up: it cannot get an entry of its own committed.
-func TestAMemberRenewsLeasesAsSoonAsItHasInstalledASnapshot(t *testing.T) {
+func TestMemberRenewsLeasesRightAfterSnapshotInstall(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members, relays := behindRelays(t, threeEtched, 300*time.Millisecond, StableLeader, "--snapshot-catchup-entries=5")

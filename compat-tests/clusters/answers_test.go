@@ -12,7 +12,7 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-func TestEachMemberListsTheKeysOfALargeLease(t *testing.T) {
+func TestEveryMemberListsKeysOfLargeLease(t *testing.T) {
 	t.Parallel()
 	members := StartCluster(t, []Kind{Etched, Etched, Etched}, StableLeader).Members
 	first := client(t, members[0])
@@ -32,7 +32,7 @@ func TestEachMemberListsTheKeysOfALargeLease(t *testing.T) {
 }
 
 // The member hears it from both sides of a handshake: as a server when a peer calls, and as a client when it calls.
-func TestAMemberWhoseNameIsNotAllowedLogsTheAlertOfItsPeers(t *testing.T) {
+func TestMemberWithDisallowedCNLogsPeerTLSAlert(t *testing.T) {
 	t.Parallel()
 	authority := NewAuthority(t)
 	good, other := authority.Sign(t, "good"), authority.Sign(t, "other")

@@ -14,7 +14,7 @@ import (
 // The pulse of a further thread rests while no lease is near its end.
 //
 //test:timed
-func TestManyCoresKeepALeaseWhoseRenewalWaitsOnAFurtherThread(t *testing.T) {
+func TestLeaseSurvivesRenewalStalledOnSecondaryNetworkThread(t *testing.T) {
 	t.Parallel()
 	server := StartOnCores(t, 64)
 	var leases pb.LeaseClient

@@ -59,7 +59,7 @@ func stopProcess(t *testing.T, s *Server) {
 	})
 }
 
-func TestAMemberThatWasPausedDropsTheJSONWritesOfClientsThatHaveLeft(t *testing.T) {
+func TestPausedMemberDropsJSONWritesOfDisconnectedClients(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, StableLeader).Members
@@ -98,7 +98,7 @@ func TestAMemberThatWasPausedDropsTheJSONWritesOfClientsThatHaveLeft(t *testing.
 	})
 }
 
-func TestAJSONUnlockWaitsForItsTokenOnlyAsLongAsItsClient(t *testing.T) {
+func TestJSONUnlockWaitingForTokenIsCanceledOnDisconnect(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	c := startLaggingCluster(t)
@@ -113,7 +113,7 @@ func TestAJSONUnlockWaitsForItsTokenOnlyAsLongAsItsClient(t *testing.T) {
 	require.Len(t, succeeds(t, root, c.follower.Range, &pb.RangeRequest{Key: []byte("k")}).Kvs, 1)
 }
 
-func TestTheJSONWriteOfAClientThatHasLeftIsNotProposedToTheNextLeader(t *testing.T) {
+func TestJSONWriteOfDisconnectedClientIsNotReproposed(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	c := startLaggingCluster(t)

@@ -111,7 +111,7 @@ func term(t *testing.T, s *Server) uint64 {
 }
 
 //test:timed
-func TestClientsOfTheFollowersDoNotNoticeThatTheLeaderIsKilled(t *testing.T) {
+func TestFollowerClientsSeeNoErrorsWhenLeaderIsKilled(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	const election = 8 * time.Second
@@ -145,7 +145,7 @@ func TestClientsOfTheFollowersDoNotNoticeThatTheLeaderIsKilled(t *testing.T) {
 		len(waits), waits[len(waits)/2], waits[(len(waits)*95+99)/100-1], waits[len(waits)-1])
 }
 
-func TestWritesThatAFrozenLeaderHasLostAreAppliedOnce(t *testing.T) {
+func TestWritesLostByFrozenLeaderAreAppliedOnce(t *testing.T) {
 	t.Parallel()
 	each(t, func(t *testing.T, kinds []Kind) {
 		members := StartCluster(t, kinds).Members
@@ -164,7 +164,7 @@ func TestWritesThatAFrozenLeaderHasLostAreAppliedOnce(t *testing.T) {
 	})
 }
 
-func TestWithoutFastFailoverTheElectionWaitsForItsTimeout(t *testing.T) {
+func TestElectionWaitsForTimeoutWithoutFastFailover(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, []Kind{Etched, Etched, Etched}, "--feature-gates=FastFailover=false").Members
@@ -205,7 +205,7 @@ func TestResetLinksAndRestartedProxiesCauseNoElectionAndLoseNoWrite(t *testing.T
 	}
 }
 
-func TestAMemberThatAvoidsTheLeadershipLeadsOnlyForAMoment(t *testing.T) {
+func TestMemberWithAvoidLeadershipTransfersLeadership(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, []Kind{Etched, Etched, Etched}, StableLeader).Members
@@ -226,7 +226,7 @@ func TestAMemberThatAvoidsTheLeadershipLeadsOnlyForAMoment(t *testing.T) {
 }
 
 // ETCHED_OLD_BIN names the program of an earlier release.
-func TestARollingUpgradeFromAnEarlierReleaseAppliesEachWriteOnce(t *testing.T) {
+func TestRollingUpgradeFromAnEarlierReleaseAppliesEachWriteOnce(t *testing.T) {
 	t.Parallel()
 	if os.Getenv("ETCHED_OLD_BIN") == "" {
 		t.Skip("[needs $ETCHED_OLD_BIN]")

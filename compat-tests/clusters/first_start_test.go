@@ -31,7 +31,7 @@ func peerStatus(s *Server, path string) int {
 }
 
 // The peer asks back before it responds, as if it had started at the same moment.
-func TestAMemberListensBeforeItAsksItsPeersAtItsFirstStart(t *testing.T) {
+func TestFirstStartListensBeforeContactingPeers(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []Kind{Etcd, Etched} {
 		t.Run(string(kind), func(t *testing.T) {
@@ -130,7 +130,7 @@ func refusedAtFirstStart(t *testing.T, kind Kind) int64 {
 // opens its database before it asks. The counts of both servers are logged.
 //
 //test:timed
-func TestTheFirstStartCausesAtMostOneRefusedConnectionPerPairOfMembers(t *testing.T) {
+func TestFirstStartCausesAtMostOneRefusedConnectionPerPair(t *testing.T) {
 	NeedsEtched(t)
 	counts := map[Kind][]int64{}
 	for range 7 {
@@ -143,7 +143,7 @@ func TestTheFirstStartCausesAtMostOneRefusedConnectionPerPairOfMembers(t *testin
 	require.LessOrEqual(t, slices.Sorted(slices.Values(counts[Etched]))[3], int64(3))
 }
 
-func TestEtcdJoinsAfterAskingAMemberThatHasNoLogYet(t *testing.T) {
+func TestEtcdJoinsAfterContactingMemberWithoutWAL(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	cluster := PrepareCluster(t, slices.Repeat([]Kind{Etched}, 5), StableLeader)

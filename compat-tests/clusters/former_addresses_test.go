@@ -112,23 +112,23 @@ func asOwnCluster(_ *containers, s *Server) []string {
 	return []string{"--initial-cluster=" + s.Name() + "=" + s.PeerURL()}
 }
 
-func TestRenewalsDoNotGoToAnotherClusterAtAFormerAddress(t *testing.T) {
+func TestLeaseRenewalsAvoidOtherClusterAtOldAddress(t *testing.T) {
 	besideStranger(t, Etched, asOwnCluster)
 }
 
-func TestRenewalsForALeaderOfEtcdDoNotGoToAnEtcdAtItsFormerAddress(t *testing.T) {
+func TestLeaseRenewalsAvoidOtherEtcdAtOldEtcdLeaderAddress(t *testing.T) {
 	besideStranger(t, Etcd, asOwnCluster)
 }
 
 // The copy has the ids of the member and of its cluster, and says that all others were removed.
-func TestACopyAtAFormerAddressGetsNoRenewalsAndRemovesNobody(t *testing.T) {
+func TestClonedMemberAtOldAddressGetsNoRenewalsAndRemovesNoMember(t *testing.T) {
 	besideStranger(t, Etched, func(c *containers, stranger *Server) []string {
 		require.NoError(t, exec.Command("cp", "-a", "--sparse=always", c.members[0].DataDir, filepath.Dir(stranger.DataDir)).Run())
 		return append(c.identity(c.members[0]), "--force-new-cluster")
 	})
 }
 
-func TestMembersThatSwapTheirAddressesAllServe(t *testing.T) {
+func TestMembersServeAfterSwappingAddresses(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	WithNames(t, func(*Names) {

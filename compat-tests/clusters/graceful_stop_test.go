@@ -19,7 +19,7 @@ import (
 )
 
 //test:timed
-func TestAStoppingLeaderDoesNotWaitForSuccessorsThatHaveExited(t *testing.T) {
+func TestLeaderShutdownDoesNotWaitForDeadTransferees(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, StableLeader).Members
@@ -38,7 +38,7 @@ func TestAStoppingLeaderDoesNotWaitForSuccessorsThatHaveExited(t *testing.T) {
 }
 
 //test:timed
-func TestRenewalsGoOnWhileAStopWaitsForASlowClient(t *testing.T) {
+func TestLeaseRenewalsContinueWhileShutdownWaitsForClient(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	s := StartCluster(t, []Kind{Etched}, StableLeader).Members[0]
@@ -85,7 +85,7 @@ func stopWithWaitingLock(t *testing.T, members []*Server, q *lockQueue) (stoppin
 }
 
 //test:timed
-func TestAStoppingMemberServesUntilAWaitingLockGetsItsTurn(t *testing.T) {
+func TestShutdownKeepsServingUntilPendingLockIsAcquired(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []Kind{Etcd, Etched} {
 		t.Run(string(kind), func(t *testing.T) {
@@ -111,7 +111,7 @@ func TestAStoppingMemberServesUntilAWaitingLockGetsItsTurn(t *testing.T) {
 }
 
 //test:timed
-func TestALockThatArrivesDuringAStopGetsItsTurn(t *testing.T) {
+func TestLockRequestedDuringShutdownIsAcquired(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, StableLeader).Members
@@ -136,7 +136,7 @@ func TestALockThatArrivesDuringAStopGetsItsTurn(t *testing.T) {
 	stopping.Ended(t)
 }
 
-func TestAStopFailsNoSingleRenewalOfAGoClient(t *testing.T) {
+func TestShutdownDoesNotFailKeepAliveOnce(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members, _ := behindRelays(t, threeEtched, 300*time.Millisecond, StableLeader)

@@ -12,7 +12,7 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-func TestNoMemberIsHealthyWhileTheDisksOfAQuorumHang(t *testing.T) {
+func TestAllMembersAreUnhealthyWhileQuorumDisksHang(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, StableLeader).Members
@@ -39,7 +39,7 @@ func TestNoMemberIsHealthyWhileTheDisksOfAQuorumHang(t *testing.T) {
 	}
 }
 
-func TestCallsThatTheirClientsGiveUpAreCounted(t *testing.T) {
+func TestAbandonedRequestsAreCountedInMetrics(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, []Kind{Etched, Etched}).Members
@@ -60,7 +60,7 @@ func TestCallsThatTheirClientsGiveUpAreCounted(t *testing.T) {
 	}
 }
 
-func TestAClusterOfOneWarnsIfItsFlagsNameOtherMembers(t *testing.T) {
+func TestSingleMemberClusterWarnsIfFlagsListOtherMembers(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	const warning = "this data directory is a cluster of its own"

@@ -59,7 +59,7 @@ func addByHand(t *testing.T, by, s *Server, asLearner bool) uint64 {
 	}).Member.ID
 }
 
-func TestAnEmptyMemberThatNamesOnlyItselfJoinsThoseThatCallIt(t *testing.T) {
+func TestEmptyMemberListingOnlyItselfJoinsPeersThatContactIt(t *testing.T) {
 	inSetups(t, joiningAnywhere, func(t *testing.T, u setup) {
 		members := u.start(t, 3).Members
 		first := members[0]
@@ -72,7 +72,7 @@ func TestAnEmptyMemberThatNamesOnlyItselfJoinsThoseThatCallIt(t *testing.T) {
 }
 
 // The first member of a grown cluster still has the flags of a single server, and these give the same ids again.
-func TestAnEmptyFirstMemberStopsServingWhenItsGrownClusterCallsIt(t *testing.T) {
+func TestWipedFirstMemberStopsServingWhenOldClusterContactsIt(t *testing.T) {
 	inSetups(t, []setup{{}, {secure: true, distant: true}}, func(t *testing.T, u setup) {
 		cluster := u.start(t, 1, anyChange)
 		first := cluster.Members[0]
@@ -92,7 +92,7 @@ func TestAnEmptyFirstMemberStopsServingWhenItsGrownClusterCallsIt(t *testing.T) 
 	})
 }
 
-func TestAStoreWithoutALogKeepsEmptyMembersFromFormingACluster(t *testing.T) {
+func TestStoreWithoutWALPreventsEmptyMembersFromBootstrapping(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := setup{joins: true}.start(t, 3).Members
@@ -109,7 +109,7 @@ func TestAStoreWithoutALogKeepsEmptyMembersFromFormingACluster(t *testing.T) {
 	stillHas(t, last, "first", "--without-log")
 }
 
-func TestAnAddedMemberStartsWithoutAQuorumAndWithoutTheToken(t *testing.T) {
+func TestAddedMemberStartsWithoutQuorumOrClusterToken(t *testing.T) {
 	inSetups(t, joiningNearby, func(t *testing.T, u setup) {
 		cluster := u.start(t, 1, "--initial-cluster-token=ours", anyChange)
 		for _, asLearner := range []bool{u.secure, !u.secure} {
@@ -123,7 +123,7 @@ func TestAnAddedMemberStartsWithoutAQuorumAndWithoutTheToken(t *testing.T) {
 	})
 }
 
-func TestAScriptCanPromoteALearnerThatHasPromotedItself(t *testing.T) {
+func TestPromotingAutoPromotedLearnerSucceeds(t *testing.T) {
 	inSetups(t, joiningNearby, func(t *testing.T, u setup) {
 		cluster := u.start(t, 1, anyChange)
 		first := cluster.Members[0]
@@ -143,7 +143,7 @@ func TestAScriptCanPromoteALearnerThatHasPromotedItself(t *testing.T) {
 }
 
 //test:long
-func TestARemovedMemberStaysOutUntilItIsAddedAgain(t *testing.T) {
+func TestRemovedMemberCannotRejoinUntilAddedAgain(t *testing.T) {
 	inSetups(t, joiningAnywhere, func(t *testing.T, u setup) {
 		members := u.start(t, 2, anyChange).Members
 		stays, removed := members[0], members[1]
@@ -163,7 +163,7 @@ func TestARemovedMemberStaysOutUntilItIsAddedAgain(t *testing.T) {
 }
 
 //test:long
-func TestAWrongMountStopsBeforeAQuorumAndCanBeUndone(t *testing.T) {
+func TestWrongMountNeverReplacesQuorumAndCanBeUndone(t *testing.T) {
 	inSetups(t, joiningAnywhere, func(t *testing.T, u setup) {
 		members := u.start(t, 3).Members
 		unmount := func(s *Server) {
@@ -187,7 +187,7 @@ func TestAWrongMountStopsBeforeAQuorumAndCanBeUndone(t *testing.T) {
 	})
 }
 
-func TestAForgottenWalDirIsNamedFirstAndReplacesNothing(t *testing.T) {
+func TestMissingWALDirFlagIsReportedAndReplacesNothing(t *testing.T) {
 	inSetups(t, []setup{{}, {joins: true}}, func(t *testing.T, u setup) {
 		size := 1
 		if u.joins {
@@ -206,7 +206,7 @@ func TestAForgottenWalDirIsNamedFirstAndReplacesNothing(t *testing.T) {
 	})
 }
 
-func TestAClusterWithAJoinSecretAdmitsOnlyThoseThatHaveIt(t *testing.T) {
+func TestJoinSecretIsRequiredToJoin(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	const secret = "ETCHED_JOIN_SECRET=the-secret-of-this-test"
@@ -229,7 +229,7 @@ func TestAClusterWithAJoinSecretAdmitsOnlyThoseThatHaveIt(t *testing.T) {
 	require.NotContains(t, first.Log()+next.Log(), "the-secret-of-this-test")
 }
 
-func TestAClusterThatWasUpgradedFromAnEarlierReleaseTakesANewMember(t *testing.T) {
+func TestClusterUpgradedFromAnEarlierReleaseAcceptsNewMember(t *testing.T) {
 	t.Parallel()
 	Needs(t, "$ETCHED_OLD_BIN")
 	cluster := StartCluster(t, slices.Repeat([]Kind{"etched_old"}, 3), anyChange)
@@ -248,7 +248,7 @@ func TestAClusterThatWasUpgradedFromAnEarlierReleaseTakesANewMember(t *testing.T
 	allServe(t, "first", cluster.Members...)
 }
 
-func TestARefusedLearnerStaysOutWhenTheLogIsReplayedWithAHigherLimit(t *testing.T) {
+func TestRejectedLearnerStaysRejectedOnReplayWithHigherLimit(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	cluster := setup{}.start(t, 1, anyChange)

@@ -42,7 +42,7 @@ func readHTTPStatus(t *testing.T, conn net.Conn) int {
 }
 
 //test:long
-func TestAJSONWriteWaitsForAQuorumOnlyAsLongAsItsClient(t *testing.T) {
+func TestJSONWriteWaitingForQuorumIsCanceledOnDisconnect(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	cluster := PrepareCluster(t, []Kind{Etched, Etched})
@@ -82,7 +82,7 @@ func TestAJSONWriteWaitsForAQuorumOnlyAsLongAsItsClient(t *testing.T) {
 	assert.Empty(t, abandoned.Kvs)
 }
 
-func TestAJSONUnlockAnswersAClientThatHasClosedItsSide(t *testing.T) {
+func TestJSONUnlockRespondsOnHalfClosedConnection(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	member := StartCluster(t, []Kind{Etched, Etched}, StableLeader).Members[0]

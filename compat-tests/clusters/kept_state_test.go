@@ -41,7 +41,7 @@ func rejoinBySnapshot(t *testing.T, ctx context.Context, members []*Server, reco
 	})
 }
 
-func TestASnapshotEndsOnlyTheTokensOfChangedUsers(t *testing.T) {
+func TestSnapshotInstallInvalidatesTokensOfChangedUsers(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members, relays := behindRelays(t, threeEtched, 0, StableLeader, "--snapshot-catchup-entries=5", "--bcrypt-cost=4")
@@ -57,7 +57,7 @@ func TestASnapshotEndsOnlyTheTokensOfChangedUsers(t *testing.T) {
 	}
 }
 
-func TestAWriteThatIsCommittedAfterASnapshotSucceeds(t *testing.T) {
+func TestWriteCommittedDuringSnapshotInstallSucceeds(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members, relays := behindRelays(t, threeEtched, 0, StableLeader, "--snapshot-catchup-entries=5")
@@ -81,7 +81,7 @@ func TestAWriteThatIsCommittedAfterASnapshotSucceeds(t *testing.T) {
 	require.EqualValues(t, 1, succeeds(t, soon(t), last.Range, key).Kvs[0].Version)
 }
 
-func TestAWriteThatASnapshotContainsIsNotProposedAgain(t *testing.T) {
+func TestWriteContainedInSnapshotIsNotReproposed(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members, relays := behindRelays(t, threeEtched, 0, StableLeader, "--snapshot-catchup-entries=5")
@@ -101,7 +101,7 @@ func TestAWriteThatASnapshotContainsIsNotProposedAgain(t *testing.T) {
 }
 
 // A waiting Lock, a Campaign and Observe use the same read after a snapshot, when the member may have a long backlog.
-func TestAnElectionReadWaitsForAMemberThatIsBehind(t *testing.T) {
+func TestElectionLeaderCallWaitsForLaggingMember(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, StableLeader).Members
@@ -123,7 +123,7 @@ func TestAnElectionReadWaitsForAMemberThatIsBehind(t *testing.T) {
 	require.NoError(t, <-result)
 }
 
-func TestTheKeyOfACancelledCallIsDeletedAfterASnapshot(t *testing.T) {
+func TestCanceledLockOrCampaignKeyIsDeletedAfterSnapshot(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members, relays := behindRelays(t, threeEtched, 0, StableLeader, "--snapshot-catchup-entries=5")
@@ -145,7 +145,7 @@ func TestTheKeyOfACancelledCallIsDeletedAfterASnapshot(t *testing.T) {
 	}
 }
 
-func TestASnapshotThatRevokesAPermissionEndsTheWatchBeforeItsNextEvent(t *testing.T) {
+func TestPermissionRevokedBySnapshotCancelsWatchBeforeNextEvent(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members, relays := behindRelays(t, threeEtched, 0, StableLeader, "--snapshot-catchup-entries=5", "--bcrypt-cost=4")

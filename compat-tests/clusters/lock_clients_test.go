@@ -81,7 +81,7 @@ func (l *lockClients) check(t *testing.T, at *Server) {
 	require.NoError(t, record.Check())
 }
 
-func TestLockClientsOfAMixedClusterKeepWhatTheyHaveWon(t *testing.T) {
+func TestLocksAndLeasesSurviveFreezesInMixedCluster(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, []Kind{Etcd, Etched, Etched}).Members
@@ -94,7 +94,7 @@ func TestLockClientsOfAMixedClusterKeepWhatTheyHaveWon(t *testing.T) {
 }
 
 // ETCHED_OLD_BIN names the program of an earlier release.
-func TestARollingUpgradeFromAnEarlierReleaseKeepsLocksAndLeases(t *testing.T) {
+func TestRollingUpgradeFromAnEarlierReleaseKeepsLocksAndLeases(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	Needs(t, "$ETCHED_OLD_BIN")

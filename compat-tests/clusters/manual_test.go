@@ -62,7 +62,7 @@ func withProcedures(t *testing.T, script string) string {
 	})
 }
 
-func TestEachPrintedProcedureHasATest(t *testing.T) {
+func TestEveryDocumentedProcedureIsTested(t *testing.T) {
 	source, err := os.ReadFile("manual_test.go")
 	require.NoError(t, err)
 	for heading, blocks := range procedures(t) {
@@ -149,7 +149,7 @@ func administer(t *testing.T, server Kind, script string, after ...func(folder s
 }
 
 //test:long
-func TestTheProceduresForASecureClusterWorkAsPrinted(t *testing.T) {
+func TestDocumentedSecureClusterProceduresWork(t *testing.T) {
 	Needs(t, "curl")
 	NeedsEtched(t)
 	t.Parallel()
@@ -229,7 +229,7 @@ serves 2
 }
 
 //test:long
-func TestRestoreAndRecoveryCheckFirstAndCanBeRepeated(t *testing.T) {
+func TestRestoreAndRecoverValidateFirstAndAreRepeatable(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
@@ -314,7 +314,7 @@ etcdctl put below quota
 }
 
 //test:long
-func TestARunningClusterGetsTLSAsPrinted(t *testing.T) {
+func TestDocumentedStepsAddTLSToRunningCluster(t *testing.T) {
 	Needs(t, "curl")
 	NeedsEtched(t)
 	t.Parallel()
@@ -354,7 +354,7 @@ serves 2
 	})
 }
 
-func TestAMemberOfASecureClusterDoesNotVoteAgainAfterItHasLostItsData(t *testing.T) {
+func TestWipedSecureClusterMemberCannotVoteAgain(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
@@ -380,7 +380,7 @@ refuses 'Remove it first' sh cluster/manage.sh add n2=10.0.0.2
 	})
 }
 
-func TestAnOlderFolderGetsTheStateExistingWithItsNextInstallation(t *testing.T) {
+func TestInstallSetsClusterStateExistingForOlderClusterDir(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
@@ -399,7 +399,7 @@ sh cluster/manage.sh restart
 	})
 }
 
-func TestAddingTLSNamesTheAddressOnWhichAServerDoesNotListen(t *testing.T) {
+func TestAddTLSReportsAddressServerDoesNotListenOn(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
@@ -414,7 +414,7 @@ grep ETCD_LISTEN_CLIENT_URLS said
 }
 
 //test:long
-func TestAServerOnLoopbackGetsTLSAndANetworkAddressAsPrinted(t *testing.T) {
+func TestDocumentedStepsMoveLoopbackServerToNetworkWithTLS(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
@@ -432,7 +432,7 @@ END
 }
 
 //test:long
-func TestASharedCAIsSeparatedAsPrinted(t *testing.T) {
+func TestDocumentedStepsSplitSharedCA(t *testing.T) {
 	Needs(t, "curl")
 	NeedsEtched(t)
 	t.Parallel()
@@ -457,7 +457,7 @@ grep -E 'share a CA|starting with client TLS' $MACHINES/n1/log | tail -n 1 | gre
 	})
 }
 
-func TestTheProceduresForASingleServerWorkAsPrinted(t *testing.T) {
+func TestDocumentedSingleServerProceduresWork(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
@@ -496,7 +496,7 @@ fails 'earlier server' ssh used sh -s start < $MACHINES/store/cluster/members/st
 	})
 }
 
-func TestTheFilesOfASecureClusterWorkWithEtcdAndWithStrictClients(t *testing.T) {
+func TestGeneratedClusterFilesWorkWithEtcdAndStrictTLSClients(t *testing.T) {
 	Needs(t, "curl")
 	NeedsEtched(t)
 	t.Parallel()

@@ -70,7 +70,7 @@ func fileWith(t *testing.T, text string) string {
 	return path
 }
 
-func TestConnectedMembersNeedNoNameServer(t *testing.T) {
+func TestConnectedMembersSurviveDNSOutage(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(names *Names) {
@@ -104,7 +104,7 @@ func answersWithTLS(t *testing.T, ca *Authority, own Pair, s *Server) bool {
 	return err == nil && answer.Body.Close() == nil
 }
 
-func TestRenewalsGoOnWhenNoNewConnectionCanBeMade(t *testing.T) {
+func TestLeaseRenewalsContinueWhenNewPeerConnectionsFail(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	ca := NewAuthority(t)
@@ -120,7 +120,7 @@ func TestRenewalsGoOnWhenNoNewConnectionCanBeMade(t *testing.T) {
 	renewsEverywhere(t, members)
 }
 
-func TestAClusterFormsWhateverTheReverseNamesAre(t *testing.T) {
+func TestClusterFormsRegardlessOfReverseDNS(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(names *Names) {
@@ -142,7 +142,7 @@ func TestAClusterFormsWhateverTheReverseNamesAre(t *testing.T) {
 	})
 }
 
-func TestAClusterFormsIfTheFirstAddressOfEachMemberIsSilent(t *testing.T) {
+func TestClusterFormsIfFirstResolvedAddressIsUnresponsive(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
@@ -175,7 +175,7 @@ func TestAClusterFormsIfTheFirstAddressOfEachMemberIsSilent(t *testing.T) {
 	})
 }
 
-func TestMembersOfBothKindsAcceptUnusualCertificates(t *testing.T) {
+func TestEtcdAndEtchedPeersAcceptUnusualCertificates(t *testing.T) {
 	t.Parallel()
 	WithNames(t, func(*Names) {
 		ReplaceFile(t, fileWith(t, "127.0.0.1 m.etcd\n"), "/etc/hosts")
@@ -207,7 +207,7 @@ func TestMembersOfBothKindsAcceptUnusualCertificates(t *testing.T) {
 	})
 }
 
-func TestABadRenewalLocksNoMemberOut(t *testing.T) {
+func TestBadCertReloadKeepsPeersConnected(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	ca := NewAuthority(t)
@@ -226,7 +226,7 @@ func TestABadRenewalLocksNoMemberOut(t *testing.T) {
 	}
 }
 
-func TestWorkingCertificatesAreKeptOverARestartOnASnapshot(t *testing.T) {
+func TestLastGoodCertificatesSurviveSnapshotInstall(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	ca := NewAuthority(t)
@@ -259,7 +259,7 @@ func TestWorkingCertificatesAreKeptOverARestartOnASnapshot(t *testing.T) {
 	})
 }
 
-func TestMembersIgnoreTheVariablesForProxies(t *testing.T) {
+func TestMembersIgnoreHTTPProxyVariables(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(names *Names) {
@@ -275,7 +275,7 @@ func TestMembersIgnoreTheVariablesForProxies(t *testing.T) {
 }
 
 //test:timed
-func TestAPauseOfTheServerDoesNotCountAgainstALease(t *testing.T) {
+func TestServerPauseDoesNotConsumeLeaseTTL(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	s := Start(t, Etched)

@@ -31,7 +31,7 @@ func refuseCalls(t *testing.T, s *Server, call, pattern string) (allow func()) {
 	return allow
 }
 
-func TestAMemberWaitsForSpaceAfterAFailedWriteOrSyncAndHasAllAcknowledgedWrites(t *testing.T) {
+func TestMemberWaitsForSpaceAfterFailedWriteAndKeepsAcknowledgedWrites(t *testing.T) {
 	NeedsEtched(t)
 	Needs(t, "root", "strace")
 	t.Parallel()

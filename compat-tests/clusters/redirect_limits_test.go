@@ -15,7 +15,7 @@ import (
 )
 
 //test:timed
-func TestADistantMemberRedirectsOnlyWhileItIsCutOff(t *testing.T) {
+func TestHighLatencyMemberRedirectsOnlyWhilePartitioned(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members, relays := behindRelays(t, threeEtched, 150*time.Millisecond, redirectClients)
@@ -33,7 +33,7 @@ func TestADistantMemberRedirectsOnlyWhileItIsCutOff(t *testing.T) {
 }
 
 //test:timed
-func TestACallWithoutADeadlineWaitsForALateQuorum(t *testing.T) {
+func TestRequestWithoutDeadlineWaitsForQuorum(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched).Members
@@ -71,7 +71,7 @@ func nextResponse(t *testing.T, watch clientv3.WatchChan) *clientv3.WatchRespons
 	}
 }
 
-func TestAnOutageOfAllLinksEndsNoQuietWatch(t *testing.T) {
+func TestFullPeerOutageDoesNotEndIdleWatches(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members, relays := behindRelays(t, threeEtched, 0, redirectClients)
@@ -129,7 +129,7 @@ func TestAnOutageOfAllLinksEndsNoQuietWatch(t *testing.T) {
 }
 
 //test:timed
-func TestAShortPauseOfTheDiskEndsNoQuietWatch(t *testing.T) {
+func TestShortDiskStallDoesNotEndIdleWatches(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, redirectClients).Members

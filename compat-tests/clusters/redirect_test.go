@@ -98,7 +98,7 @@ func writesPass(t *testing.T, c *clientv3.Client, unfit *Server) {
 	}
 }
 
-func TestAMemberWithoutALeaderRedirectsOnlyWithTheGate(t *testing.T) {
+func TestLeaderlessMemberRedirectsOnlyWithFeatureGate(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	for _, flags := range [][]string{nil, {redirectClients}} {
@@ -134,7 +134,7 @@ func TestAMemberWithoutALeaderRedirectsOnlyWithTheGate(t *testing.T) {
 	}
 }
 
-func TestAMemberWhoseDiskHangsRedirectsCallsAndWatchesButRenewsLeases(t *testing.T) {
+func TestMemberWithHungDiskRedirectsRequestsButRenewsLeases(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, redirectClients).Members
@@ -166,7 +166,7 @@ func TestAMemberWhoseDiskHangsRedirectsCallsAndWatchesButRenewsLeases(t *testing
 }
 
 //test:long
-func TestARenewalLeavesALeaderThatIsCutOff(t *testing.T) {
+func TestPartitionedLeaderRedirectsKeepAlive(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members, relays := behindRelays(t, threeEtched, 0)
@@ -184,7 +184,7 @@ func TestARenewalLeavesALeaderThatIsCutOff(t *testing.T) {
 	require.ErrorContains(t, err, "there is no connection available", "it must not wait for the request timeout")
 }
 
-func TestAStopFailsNoRenewalOfTheGateway(t *testing.T) {
+func TestShutdownFailsNoGatewayKeepAlive(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members, _ := behindRelays(t, threeEtched, 50*time.Millisecond)
@@ -242,7 +242,7 @@ func rootAt(t *testing.T, endpoints ...string) *clientv3.Client {
 	return c
 }
 
-func TestRenewalsWithAPasswordLeaveAMemberThatIsCutOffWithoutTheGate(t *testing.T) {
+func TestAuthenticatedKeepAliveAvoidsPartitionedMemberByDefault(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	healthy, cut := cutOffWithUsers(t)
@@ -261,7 +261,7 @@ func TestRenewalsWithAPasswordLeaveAMemberThatIsCutOffWithoutTheGate(t *testing.
 	})
 }
 
-func TestAClientWithAPasswordAndTwoEndpointsLeavesAMemberThatIsCutOff(t *testing.T) {
+func TestAuthenticatedClientFailsOverFromPartitionedMember(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	healthy, cut := cutOffWithUsers(t, redirectClients)
@@ -286,7 +286,7 @@ func TestAClientWithAPasswordAndTwoEndpointsLeavesAMemberThatIsCutOff(t *testing
 	require.NotNil(t, <-renewals, "the client has given its lease up")
 }
 
-func TestALoginThatRequiresALeaderLeavesAHungDiskButNotASlowOne(t *testing.T) {
+func TestRequireLeaderLoginIsRedirectedOnHungDiskButNotSlowDisk(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, "--bcrypt-cost=4").Members

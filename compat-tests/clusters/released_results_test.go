@@ -76,7 +76,7 @@ func (c statusCommand) hasReleasedResult(situation string, flags ...string) {
 	})
 }
 
-func TestReleasedResultsOfFailedMembersStay(t *testing.T) {
+func TestReleasedResultsForFailedMembersAreStable(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched).Members
@@ -91,7 +91,7 @@ func TestReleasedResultsOfFailedMembersStay(t *testing.T) {
 	}
 }
 
-func TestReleasedResultsOfLearnersStay(t *testing.T) {
+func TestReleasedResultsForLearnersAreStable(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	for _, voters := range []int{2, 3} {
@@ -106,7 +106,7 @@ func TestReleasedResultsOfLearnersStay(t *testing.T) {
 	}
 }
 
-func TestReleasedResultsOfASingleServerStay(t *testing.T) {
+func TestReleasedResultsForSingleServerAreStable(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	s, other := Start(t, Etched), Start(t, Etched)
@@ -122,7 +122,7 @@ func TestReleasedResultsOfASingleServerStay(t *testing.T) {
 	}
 }
 
-func TestReleasedResultsOfWrongCommandsStay(t *testing.T) {
+func TestReleasedResultsForInvalidCommandsAreStable(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	for _, line := range []string{

@@ -102,7 +102,7 @@ func awaitLine(t *testing.T, s *Server, text string) {
 	Within(t, time.Minute, text, func() bool { return strings.Contains(s.Log(), text) })
 }
 
-func TestAMemberWithADamagedStoreRepairsItselfFiveTimesAndThenStops(t *testing.T) {
+func TestCorruptStoreIsSelfRepairedAtMostFiveTimes(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, "--peer-auto-tls").Members
@@ -135,7 +135,7 @@ func TestAMemberWithADamagedStoreRepairsItselfFiveTimesAndThenStops(t *testing.T
 	require.Contains(t, victim.Refused(t), "was repaired 5 times within a day")
 }
 
-func TestALeaderWhoseReadMeetsDamageRepairsItselfWithoutARestart(t *testing.T) {
+func TestLeaderSelfRepairsCorruptReadWithoutRestart(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched).Members
@@ -169,7 +169,7 @@ func TestALeaderWhoseReadMeetsDamageRepairsItselfWithoutARestart(t *testing.T) {
 	require.Empty(t, w.errors)
 }
 
-func TestAMemberThatHasForgottenPromisesJoinsWithANewID(t *testing.T) {
+func TestMemberWithForgottenPromisesInWALRejoinsWithNewID(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, autoJoin).Members
@@ -239,7 +239,7 @@ func awaitKnown(t *testing.T, s, other *Server) {
 	})
 }
 
-func TestWithoutTheSettingADamagedLogEndsTheMemberWithTheCommands(t *testing.T) {
+func TestCorruptWALWithoutAutoJoinExitsWithRepairCommands(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, StableLeader).Members
@@ -262,7 +262,7 @@ func TestWithoutTheSettingADamagedLogEndsTheMemberWithTheCommands(t *testing.T) 
 	require.Empty(t, setAside(t, victim))
 }
 
-func TestAmongMembersOfEtcdADamagedMemberEndsWithAdvice(t *testing.T) {
+func TestCorruptMemberAmongEtcdPeersExitsWithAdvice(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	victim := StartCluster(t, []Kind{Etched, Etcd, Etcd}, StableLeader).Members[0]
@@ -273,7 +273,7 @@ func TestAmongMembersOfEtcdADamagedMemberEndsWithAdvice(t *testing.T) {
 	require.Contains(t, log, "etcdctl member remove")
 }
 
-func TestASingleServerNamesItsDamagedFileAndTheCommandsThatRestore(t *testing.T) {
+func TestCorruptSingleServerReportsFileAndRestoreCommands(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	s := Start(t, Etched)
@@ -286,7 +286,7 @@ func TestASingleServerNamesItsDamagedFileAndTheCommandsThatRestore(t *testing.T)
 	}
 }
 
-func TestADamagedStoreAndALostLogWaitForTheSoundMemberAndAreThenRepaired(t *testing.T) {
+func TestCorruptStoreAndLostWALAreRepairedOnceHealthyMemberStarts(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := setup{joins: true}.start(t, 3).Members
@@ -306,7 +306,7 @@ func TestADamagedStoreAndALostLogWaitForTheSoundMemberAndAreThenRepaired(t *test
 	allServe(t, "first", members...)
 }
 
-func TestASecondProcessAndAMemberOfAnotherClusterReplaceNobody(t *testing.T) {
+func TestDuplicateProcessAndForeignMemberReplaceNoMember(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	cluster := StartCluster(t, threeEtched, autoJoin)
@@ -329,7 +329,7 @@ func TestASecondProcessAndAMemberOfAnotherClusterReplaceNobody(t *testing.T) {
 	require.Equal(t, before, id(t, members[0]))
 }
 
-func TestThreeMembersGrowToFiveWithoutACommand(t *testing.T) {
+func TestAutoJoinGrowsClusterFromThreeToFive(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	cluster := StartCluster(t, threeEtched, autoJoin)
@@ -348,7 +348,7 @@ func TestThreeMembersGrowToFiveWithoutACommand(t *testing.T) {
 	sameHash(t, cluster.Members)
 }
 
-func TestAFirstMemberThatWasRemovedJoinsAgainWithAlwaysJoinAndTheAuditLogSaysSo(t *testing.T) {
+func TestRemovedFirstMemberRejoinsWithAlwaysJoinAndIsAudited(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, autoJoin, "--audit-log-outputs=stderr").Members
@@ -387,7 +387,7 @@ func restoredFrom(t *testing.T, keys ...[]string) *Cluster {
 	return cluster
 }
 
-func TestAMemberWithOtherKeysThanAQuorumWaitsUntilItsStoreIsDeleted(t *testing.T) {
+func TestMemberDivergingFromQuorumWaitsUntilStoreIsDeleted(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	// The revision is the same, so only the hash of the whole store shows the difference.
@@ -410,7 +410,7 @@ func TestAMemberWithOtherKeysThanAQuorumWaitsUntilItsStoreIsDeleted(t *testing.T
 	require.Empty(t, alarms(t, odd))
 }
 
-func TestAMemberThatWasRestoredAtAnotherRevisionIsNotOutvoted(t *testing.T) {
+func TestMemberRestoredAtOtherRevisionKeepsItsData(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	for name, others := range map[string][]string{"empty": nil, "newer": {"a", "b"}} {
@@ -427,7 +427,7 @@ func TestAMemberThatWasRestoredAtAnotherRevisionIsNotOutvoted(t *testing.T) {
 	}
 }
 
-func TestDifferentDataWithoutAMajorityRaisesCorrupt(t *testing.T) {
+func TestDivergenceWithoutMajorityRaisesCorruptAlarm(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	cluster := restoredFrom(t, []string{"a"}, []string{"b"}, []string{"c"})
@@ -449,7 +449,7 @@ func TestDifferentDataWithoutAMajorityRaisesCorrupt(t *testing.T) {
 	})
 }
 
-func TestAMemberThatStartsWithoutAQuorumAnswersWhatNeedsNoneAndNamesIgnoredURLs(t *testing.T) {
+func TestStartWithoutQuorumServesLocalReadsAndLogsIgnoredPeerURLs(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched).Members

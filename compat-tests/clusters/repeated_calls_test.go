@@ -117,7 +117,7 @@ func committedIndex(t *testing.T, s *Server) uint64 {
 	return status.RaftIndex
 }
 
-func TestACancelledCallKeepsTheKeyThatItsRepetitionHasWon(t *testing.T) {
+func TestCanceledLockCallKeepsKeyAcquiredByItsRetry(t *testing.T) {
 	t.Parallel()
 	for _, second := range []Kind{Etched, Etcd} {
 		t.Run("repeated at "+string(second), func(t *testing.T) {
@@ -164,7 +164,7 @@ func TestACancelledCallKeepsTheKeyThatItsRepetitionHasWon(t *testing.T) {
 	}
 }
 
-func TestAKeyKeepsItsPlaceUntilTheLastOfItsCallsAtSeveralMembersIsCancelled(t *testing.T) {
+func TestLockKeyStaysUntilCallsOnAllMembersAreCanceled(t *testing.T) {
 	t.Parallel()
 	members, _ := separable(t, Etched, Etched, Etched)
 	put(t, client(t, members[0]), "k", "v")
@@ -181,7 +181,7 @@ func TestAKeyKeepsItsPlaceUntilTheLastOfItsCallsAtSeveralMembersIsCancelled(t *t
 	}
 }
 
-func TestATxnWithOnlyComparisonsIsLinearizable(t *testing.T) {
+func TestCompareOnlyTxnIsLinearizable(t *testing.T) {
 	t.Parallel()
 	members, cutOff := separable(t, Etched, Etched, Etched)
 	writer, reader := client(t, members[0]), client(t, members[2])
@@ -205,7 +205,7 @@ func TestATxnWithOnlyComparisonsIsLinearizable(t *testing.T) {
 	require.False(t, current.Succeeded)
 }
 
-func TestLateProposalsRemoveAnAbandonedKeyAndSpareALaterLock(t *testing.T) {
+func TestDelayedProposalsDeleteAbandonedKeyButNotNewerLock(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members, relays := behindRelays(t, threeEtched, 0, "--election-timeout=5000")
@@ -245,7 +245,7 @@ func TestLateProposalsRemoveAnAbandonedKeyAndSpareALaterLock(t *testing.T) {
 	get(t, client(t, first), string(unlock.Key), "")
 }
 
-func TestASingleMemberCleansUpAfterACallThatWasRepeatedAfterItsRestart(t *testing.T) {
+func TestSingleMemberCleansUpLockCallRetriedAfterRestart(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	s := Start(t, Etched)

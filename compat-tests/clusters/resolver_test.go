@@ -93,7 +93,7 @@ func truncate(_, response *dnsmessage.Message) {
 	response.Answers = nil
 }
 
-func TestDiscoveryFindsTheRecordsThatGosResolverFinds(t *testing.T) {
+func TestSRVDiscoveryMatchesGoResolver(t *testing.T) {
 	t.Parallel()
 	WithNames(t, func(names *Names) {
 		for _, relay := range []nameRelay{

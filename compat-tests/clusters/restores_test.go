@@ -32,7 +32,7 @@ func withLeaderAt(t *testing.T, members []*Server, place int) []*Server {
 }
 
 //test:long
-func TestARestoreMemberByMemberWithTheOldTokenServesTheSnapshot(t *testing.T) {
+func TestRollingRestoreWithOldTokenServesSnapshotData(t *testing.T) {
 	setups := []setup{{}, {joins: true, byEtcdutl: true}, {joins: true, secure: true, distant: true}}
 	inSetups(t, setups, func(t *testing.T, u setup) {
 		cluster := u.start(t, 3)
@@ -63,7 +63,7 @@ func copyData(t *testing.T, s *Server) (putBack func()) {
 	}
 }
 
-func TestARollbackMemberByMemberServesTheCopies(t *testing.T) {
+func TestRollingRollbackServesCopiedData(t *testing.T) {
 	inSetups(t, []setup{{}, {joins: true}}, func(t *testing.T, u setup) {
 		members := u.start(t, 3).Members
 		killAll(members...)
@@ -100,7 +100,7 @@ func stillHas(t *testing.T, s *Server, value string, flags ...string) {
 	allServe(t, value, next)
 }
 
-func TestTheOnlyMemberWithDataKeepsThemBesideTwoThatBeganAnew(t *testing.T) {
+func TestSurvivorKeepsItsDataWhenWipedPeersFormNewCluster(t *testing.T) {
 	inSetups(t, []setup{{}, {secure: true, distant: true}}, func(t *testing.T, u setup) {
 		members := u.start(t, 3).Members
 		survivor := members[0]
@@ -116,7 +116,7 @@ func TestTheOnlyMemberWithDataKeepsThemBesideTwoThatBeganAnew(t *testing.T) {
 	})
 }
 
-func TestAMemberThatWasDownDuringARestoreStaysOutAndKeepsItsData(t *testing.T) {
+func TestMemberDownDuringRestoreDoesNotJoinAndKeepsItsData(t *testing.T) {
 	inSetups(t, []setup{{joins: true}, {byEtcdutl: true}}, func(t *testing.T, u setup) {
 		cluster := u.start(t, 3)
 		old, restored := cluster.Members[0], cluster.Members[1:]
@@ -140,7 +140,7 @@ func TestAMemberThatWasDownDuringARestoreStaysOutAndKeepsItsData(t *testing.T) {
 	})
 }
 
-func TestAMemberThatWasFrozenDuringARestoreAnswersNoLinearizableRead(t *testing.T) {
+func TestMemberFrozenDuringRestoreServesNoLinearizableRead(t *testing.T) {
 	inSetups(t, []setup{{}, {byEtcdutl: true, secure: true, distant: true}}, func(t *testing.T, u setup) {
 		cluster := u.start(t, 3)
 		members := withLeaderAt(t, cluster.Members, map[bool]int{false: 1, true: 0}[u.distant])
@@ -162,7 +162,7 @@ func TestAMemberThatWasFrozenDuringARestoreAnswersNoLinearizableRead(t *testing.
 }
 
 //test:long
-func TestEmptyMembersBesideARestoredOneTakeItsDataOrDoNotStart(t *testing.T) {
+func TestEmptyPeersOfRestoredMemberCopyItsDataOrFailToStart(t *testing.T) {
 	setups := []setup{{}, {joins: true}, {joins: true, byEtcdutl: true, secure: true, distant: true}}
 	inSetups(t, setups, func(t *testing.T, u setup) {
 		cluster := u.start(t, 3)
@@ -182,7 +182,7 @@ func TestEmptyMembersBesideARestoredOneTakeItsDataOrDoNotStart(t *testing.T) {
 	})
 }
 
-func TestAMemberThatIsAddedToARestoredClusterGetsTheDataOfTheSnapshot(t *testing.T) {
+func TestMemberAddedToRestoredClusterGetsSnapshotData(t *testing.T) {
 	inSetups(t, []setup{{}, {byEtcdutl: true}}, func(t *testing.T, u setup) {
 		file := saveSnapshot(t, u.start(t, 1).Members[0])
 		// A repair would hide the fault.
@@ -199,7 +199,7 @@ func TestAMemberThatIsAddedToARestoredClusterGetsTheDataOfTheSnapshot(t *testing
 	})
 }
 
-func TestATokenFromBeforeARestoreIsRefusedWithoutWaitingForItsIndex(t *testing.T) {
+func TestPreRestoreAuthTokenIsRejectedWithoutWaiting(t *testing.T) {
 	inSetups(t, []setup{{secure: true}, {secure: true, byEtcdutl: true}}, func(t *testing.T, u setup) {
 		cluster := u.start(t, 3)
 		first := cluster.Members[0]
@@ -223,7 +223,7 @@ func TestATokenFromBeforeARestoreIsRefusedWithoutWaitingForItsIndex(t *testing.T
 	})
 }
 
-func TestTheTermDoesNotFallInARestore(t *testing.T) {
+func TestRestoreNeverLowersRaftTerm(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	cluster := setup{}.start(t, 1)
@@ -240,7 +240,7 @@ func TestTheTermDoesNotFallInARestore(t *testing.T) {
 	}
 }
 
-func TestMembersThatDifferentToolsHaveRestoredFormOneCluster(t *testing.T) {
+func TestMembersRestoredByDifferentToolsFormOneCluster(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	cluster := setup{}.start(t, 3)
@@ -261,7 +261,7 @@ func TestMembersThatDifferentToolsHaveRestoredFormOneCluster(t *testing.T) {
 	sameHash(t, members)
 }
 
-func TestVotersWaitWhileALearnerRunsThatWasNotRolledBack(t *testing.T) {
+func TestRolledBackVotersWaitWhileNewerLearnerRuns(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	cluster := setup{}.start(t, 3, anyChange)
@@ -289,7 +289,7 @@ func TestVotersWaitWhileALearnerRunsThatWasNotRolledBack(t *testing.T) {
 	allServe(t, "first", voters...)
 }
 
-func TestARestoreWithoutTheMembersWalDirIsNotUndone(t *testing.T) {
+func TestRestoreWithoutWALDirExitsInsteadOfSelfRepair(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	cluster := setup{joins: true}.start(t, 3, "--wal-dir=<data>-log")
@@ -303,7 +303,7 @@ func TestARestoreWithoutTheMembersWalDirIsNotUndone(t *testing.T) {
 	require.Empty(t, setAside(t, s))
 }
 
-func TestADatabaseWithoutItsWALIsRefusedWithTheRemedy(t *testing.T) {
+func TestDatabaseWithoutWALIsRejectedWithAdvice(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	s := Start(t, Etched, "--name", "default")

@@ -128,7 +128,7 @@ func (c laggingCluster) lag(t *testing.T, ctx context.Context) {
 	succeeds(t, ctx, c.leader.Put, &pb.PutRequest{Key: []byte("large"), Value: []byte(strings.Repeat("v", 100_000))})
 }
 
-func TestARevokedRightIsGoneAtAMemberThatLags(t *testing.T) {
+func TestLaggingMemberEnforcesRevokedPermission(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	for _, revocation := range []string{"UserRevokeRole", "UserChangePassword", "AuthEnable"} {
@@ -180,7 +180,7 @@ func TestARevokedRightIsGoneAtAMemberThatLags(t *testing.T) {
 	}
 }
 
-func TestAMemberThatLagsRenewsLeasesButNamesNoForbiddenKey(t *testing.T) {
+func TestLaggingMemberRenewsLeasesButLeaksNoForbiddenKey(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	c := startLaggingCluster(t)
@@ -202,7 +202,7 @@ func TestAMemberThatLagsRenewsLeasesButNamesNoForbiddenKey(t *testing.T) {
 	require.Len(t, succeeds(t, root, c.follower.LeaseTimeToLive, keys).Keys, 1)
 }
 
-func TestAMemberThatLagsServesUsersWhoseRightsHaveNotChanged(t *testing.T) {
+func TestLaggingMemberServesUsersWithUnchangedPermissions(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	c := startLaggingCluster(t)
@@ -231,7 +231,7 @@ func TestAMemberThatLagsServesUsersWhoseRightsHaveNotChanged(t *testing.T) {
 	}
 }
 
-func TestTheLastSurvivorServesItsAdministrator(t *testing.T) {
+func TestRootCanMakeLocalCallsWithoutQuorum(t *testing.T) {
 	t.Parallel()
 	members := StartCluster(t, []Kind{Etched, Etched}, "--bcrypt-cost=4").Members
 	s := dialServices(t, members[0])
@@ -246,7 +246,7 @@ func TestTheLastSurvivorServesItsAdministrator(t *testing.T) {
 	}
 }
 
-func TestAGrantThatSucceedsLeavesNoOlderRightForItsRange(t *testing.T) {
+func TestGrantReplacesOlderPermissionOnSameRange(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	s := dialServices(t, Start(t, Etched, "--bcrypt-cost=4"))
@@ -284,7 +284,7 @@ func TestAGrantThatSucceedsLeavesNoOlderRightForItsRange(t *testing.T) {
 	}
 }
 
-func TestACancellationOfADowngradeFailsWithoutAQuorum(t *testing.T) {
+func TestDowngradeCancelFailsWithoutQuorum(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	members := StartCluster(t, []Kind{Etched, Etched}).Members

@@ -10,7 +10,7 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-func TestAnUnknownGateInTheVariableStopsEtchedButNotEtcd(t *testing.T) {
+func TestUnknownFeatureGateInEnvStopsEtchedButNotEtcd(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	const unknown = "ETCHED_FEATURE_GATES=FromALaterRelease=false"
@@ -21,7 +21,7 @@ func TestAnUnknownGateInTheVariableStopsEtchedButNotEtcd(t *testing.T) {
 	require.Contains(t, s.Refused(t), "FromALaterRelease")
 }
 
-func TestARollbackToAnEarlierReleaseNeedsItsUnknownGatesRemoved(t *testing.T) {
+func TestRollbackToAnEarlierReleaseRequiresRemovingUnknownGates(t *testing.T) {
 	t.Parallel()
 	Needs(t, "$ETCHED_OLD_BIN")
 	help, err := exec.Command(Binary("etched_old"), "--help").CombinedOutput()

@@ -56,7 +56,7 @@ func compareLogs(t *testing.T, situation func(Kind) (s *Server, action func()), 
 	}
 }
 
-func TestRunbooksFindCompactionAndDefragmentationInTheLog(t *testing.T) {
+func TestLogsCompactionAndDefragLikeEtcd(t *testing.T) {
 	compareLogs(t, func(kind Kind) (*Server, func()) {
 		s := Start(t, kind, "--auto-compaction-retention=1s")
 		c := client(t, s)
@@ -73,7 +73,7 @@ func probeHealth(t *testing.T, s *Server) {
 	require.NoError(t, response.Body.Close())
 }
 
-func TestRunbooksFindAnExceededQuotaInTheLog(t *testing.T) {
+func TestLogsExceededQuotaLikeEtcd(t *testing.T) {
 	compareLogs(t, func(kind Kind) (*Server, func()) {
 		members := StartCluster(t, []Kind{kind, kind}).Members
 		small, c := members[1], client(t, members[0])
@@ -86,7 +86,7 @@ func TestRunbooksFindAnExceededQuotaInTheLog(t *testing.T) {
 	}, "message exceeded backend quota", "serving /health false due to an alarm")
 }
 
-func TestRunbooksFindAnUnreachablePeerInTheLog(t *testing.T) {
+func TestLogsUnreachablePeerLikeEtcd(t *testing.T) {
 	compareLogs(t, func(kind Kind) (*Server, func()) {
 		members := StartCluster(t, []Kind{kind, kind, kind}).Members
 		lead(t, members, members[0])
@@ -95,7 +95,7 @@ func TestRunbooksFindAnUnreachablePeerInTheLog(t *testing.T) {
 	}, "failed to reach the peer URL")
 }
 
-func TestRunbooksFindARestartInTheLog(t *testing.T) {
+func TestLogsRestartLikeEtcd(t *testing.T) {
 	compareLogs(t, func(kind Kind) (*Server, func()) {
 		s := Start(t, kind)
 		s.Stop(t)
@@ -104,7 +104,7 @@ func TestRunbooksFindARestartInTheLog(t *testing.T) {
 	}, "restarting local member")
 }
 
-func TestRunbooksFindLeaderChangesInTheLog(t *testing.T) {
+func TestLogsLeaderChangesLikeEtcd(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	for _, kind := range []Kind{Etcd, Etched} {
@@ -121,7 +121,7 @@ func TestRunbooksFindLeaderChangesInTheLog(t *testing.T) {
 	}
 }
 
-func TestRunbooksFindAnUnknownPeerInTheLog(t *testing.T) {
+func TestLogsUnknownPeerLikeEtcd(t *testing.T) {
 	compareLogs(t, func(kind Kind) (*Server, func()) {
 		s := Start(t, kind)
 		listed, err := client(t, s).MemberList(t.Context())
@@ -141,7 +141,7 @@ func TestRunbooksFindAnUnknownPeerInTheLog(t *testing.T) {
 }
 
 //test:long
-func TestRunbooksFindALostQuorumInTheLog(t *testing.T) {
+func TestLogsLostQuorumLikeEtcd(t *testing.T) {
 	compareLogs(t, func(kind Kind) (*Server, func()) {
 		members := StartCluster(t, []Kind{kind, kind}).Members
 		c := client(t, members[0])
@@ -157,7 +157,7 @@ func TestRunbooksFindALostQuorumInTheLog(t *testing.T) {
 }
 
 //test:long
-func TestRunbooksFindAPausedLeaderInTheLog(t *testing.T) {
+func TestLogsPausedLeaderLikeEtcd(t *testing.T) {
 	compareLogs(t, func(kind Kind) (*Server, func()) {
 		s := leader(t, StartCluster(t, []Kind{kind, kind}, "--election-timeout=5000").Members)
 		return s, func() {
@@ -171,7 +171,7 @@ func TestRunbooksFindAPausedLeaderInTheLog(t *testing.T) {
 }
 
 //test:long
-func TestRunbooksFindASlowDiskInTheLog(t *testing.T) {
+func TestLogsSlowDiskLikeEtcd(t *testing.T) {
 	Needs(t, "root", "strace")
 	compareLogs(t, func(kind Kind) (*Server, func()) {
 		s := Start(t, kind)

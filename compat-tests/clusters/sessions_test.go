@@ -39,7 +39,7 @@ func renewOften(t *testing.T, c *clientv3.Client) {
 	require.NotNil(t, <-renewals)
 }
 
-func TestASessionWithAPasswordEndsAtAMemberThatIsCutOffIfItRequiresALeader(t *testing.T) {
+func TestRequireLeaderSessionEndsOnPartitionedMember(t *testing.T) {
 	t.Parallel()
 	for name, setup := range map[string]struct {
 		kind    Kind
@@ -83,7 +83,7 @@ func TestASessionWithAPasswordEndsAtAMemberThatIsCutOffIfItRequiresALeader(t *te
 }
 
 //test:timed
-func TestASessionThatRequiresALeaderSurvivesALongElection(t *testing.T) {
+func TestRequireLeaderSessionSurvivesLongElection(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members, relays := behindRelays(t, threeEtched, 0, "--bcrypt-cost=4", StableLeader)

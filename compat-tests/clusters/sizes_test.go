@@ -21,7 +21,7 @@ func inUse(t *testing.T, s *Server) int64 {
 	return status.DbSizeInUse
 }
 
-func TestAMemberThatMissedManyCompactionsRaisesNoAlarmForItsQuota(t *testing.T) {
+func TestCatchUpOverManyCompactionsRaisesNoQuotaAlarm(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	members := StartCluster(t, []Kind{Etched, Etched, Etched}, StableLeader, "--quota-backend-bytes=8000000").Members
@@ -39,7 +39,7 @@ func TestAMemberThatMissedManyCompactionsRaisesNoAlarmForItsQuota(t *testing.T) 
 }
 
 // Values of 2,100 bytes fill half of their pages.
-func TestTheFirstMemberAndANewOneCountAlikeForTheQuota(t *testing.T) {
+func TestOldAndNewMemberReportSimilarSizeInUse(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	cluster := StartCluster(t, []Kind{Etched}, "--quota-backend-bytes=8000000")
@@ -53,7 +53,7 @@ func TestTheFirstMemberAndANewOneCountAlikeForTheQuota(t *testing.T) {
 	Eventually(t, "equal sizes in use", func() bool { return math.Abs(float64(inUse(t, old))/float64(inUse(t, joined))-1) < 0.1 })
 }
 
-func TestTheSizeInUseIsThatOfACopyFarBelowTheQuotaToo(t *testing.T) {
+func TestSizeInUseMatchesDefragmentedSizeFarBelowQuota(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	server := Start(t, Etched)
@@ -70,7 +70,7 @@ func TestTheSizeInUseIsThatOfACopyFarBelowTheQuotaToo(t *testing.T) {
 }
 
 // etcd also takes some writes beyond its quota, until its next commit. So this asks what its file needs for the data.
-func TestTheQuotaRefusesNoDataThatFitsIntoEtcds(t *testing.T) {
+func TestQuotaAcceptsAtLeastAsMuchDataAsEtcd(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	for _, size := range GateOrAll([]int{300, 2100, 100_000}, []int{300, 1400, 2100, 6200, 100_000}) {

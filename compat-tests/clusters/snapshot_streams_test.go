@@ -129,7 +129,7 @@ func holdsReplacedDatabase(t *testing.T, s *Server) bool {
 	})
 }
 
-func TestStreamsAndWaitingCallsSurviveASnapshot(t *testing.T) {
+func TestStreamsAndPendingLocksSurviveSnapshotInstall(t *testing.T) {
 	t.Parallel()
 	withFollowerOfEachKind(t, func(t *testing.T, members []*Server, relays map[*Server]*PeerRelay) {
 		follower, writer := members[2], client(t, members[0])
@@ -195,7 +195,7 @@ func TestStreamsAndWaitingCallsSurviveASnapshot(t *testing.T) {
 	})
 }
 
-func TestAWatchIsCanceledIfASnapshotHasCompactedItsEvents(t *testing.T) {
+func TestWatchIsCanceledIfSnapshotCompactedItsEvents(t *testing.T) {
 	t.Parallel()
 	withFollowerOfEachKind(t, func(t *testing.T, members []*Server, relays map[*Server]*PeerRelay) {
 		first := dialServices(t, members[0])
@@ -215,7 +215,7 @@ func TestAWatchIsCanceledIfASnapshotHasCompactedItsEvents(t *testing.T) {
 	})
 }
 
-func TestASlowDownloadFinishesFromTheDatabaseThatASnapshotReplaces(t *testing.T) {
+func TestSlowSnapshotDownloadSurvivesSnapshotInstall(t *testing.T) {
 	t.Parallel()
 	withFollowerOfEachKind(t, func(t *testing.T, members []*Server, relays map[*Server]*PeerRelay) {
 		follower := members[2]

@@ -27,7 +27,7 @@ func leaderSeenBy(t *testing.T, c *clientv3.Client, s *Server) uint64 {
 // Apply waits like this when it reads a store whose disk does not answer.
 //
 //test:timed
-func TestALeaderWhoseApplyHangsKeepsWritesAndLeasesGoingAndThenHandsOver(t *testing.T) {
+func TestLeaderWithHungApplyKeepsServingThenTransfersLeadership(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, []Kind{Etched, Etched, Etched}).Members
@@ -55,7 +55,7 @@ func TestALeaderWhoseApplyHangsKeepsWritesAndLeasesGoingAndThenHandsOver(t *test
 // A network thread waits like this when it reads a store whose disk does not answer.
 //
 //test:timed
-func TestALeaseStaysWhileItsRenewalWaitsInTheConnection(t *testing.T) {
+func TestLeaseSurvivesRenewalStalledOnNetworkThread(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	server := Start(t, Etched)
@@ -81,7 +81,7 @@ func TestALeaseStaysWhileItsRenewalWaitsInTheConnection(t *testing.T) {
 	require.EqualValues(t, leaseSeconds, answer.TTL)
 }
 
-func TestAMemberThatLacksEntriesItHasAcknowledgedWaitsAndDoesNotStartAgain(t *testing.T) {
+func TestMemberMissingAcknowledgedEntriesDoesNotRejoin(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	// With a long election timeout, the leader stays. Another one would not know what the member has acknowledged.
@@ -119,7 +119,7 @@ func TestAMemberThatLacksEntriesItHasAcknowledgedWaitsAndDoesNotStartAgain(t *te
 	put(t, client(t, back), "key", "alone")
 }
 
-func TestAlarmNoSpaceIsVisibleWhenAWriteIsRefused(t *testing.T) {
+func TestNoSpaceAlarmIsVisibleOnceWriteIsRejected(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []Kind{Etcd, Etched} {
 		t.Run(string(kind), func(t *testing.T) {

@@ -20,7 +20,7 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-func TestTheAdviceOfStatusLeavesTheClusterOfTheShellAlone(t *testing.T) {
+func TestStatusAdviceIgnoresEndpointsInShellEnvironment(t *testing.T) {
 	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
 		full, other := Start(t, kind, "--quota-backend-bytes=1000000"), Start(t, kind)
 		toFull, toOther, value := client(t, full), client(t, other), make([]byte, 100_000)
@@ -41,7 +41,7 @@ func TestTheAdviceOfStatusLeavesTheClusterOfTheShellAlone(t *testing.T) {
 	})
 }
 
-func TestStatusDoesNotGuessWhyAnAdvertisedClientURLIsRefused(t *testing.T) {
+func TestStatusReportsUnknownForRefusedAdvertisedClientURL(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, StableLeader, "--advertise-client-urls=http://"+FreePort(t)).Members
@@ -53,7 +53,7 @@ func TestStatusDoesNotGuessWhyAnAdvertisedClientURLIsRefused(t *testing.T) {
 	statusThrough(t, members[0], "--endpoints="+members[1].Client, "--endpoints="+members[2].Client).healthy()
 }
 
-func TestStatusUsesASeparateHTTPPortAndComparesTheClocks(t *testing.T) {
+func TestStatusUsesSeparateHTTPPortAndDetectsClockDrift(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, StableLeader).Members
@@ -83,7 +83,7 @@ func TestStatusUsesASeparateHTTPPortAndComparesTheClocks(t *testing.T) {
 	require.Contains(t, status.finds(2, "clock-drift m2").Evidence, "ahead of")
 }
 
-func TestStatusFindsAHangingDiskWithoutMetrics(t *testing.T) {
+func TestStatusDetectsHungDiskWithoutMetrics(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, StableLeader).Members
@@ -97,7 +97,7 @@ func TestStatusFindsAHangingDiskWithoutMetrics(t *testing.T) {
 	status.finds(2, "disk-hangs m1")
 }
 
-func TestTheLogAndStatusNameAPeerPortThatIsOnlyOnLoopback(t *testing.T) {
+func TestLogAndStatusReportLoopbackOnlyPeerPort(t *testing.T) {
 	const warning = "listens for peers only on loopback"
 	t.Parallel()
 	NeedsEtched(t)

@@ -32,7 +32,7 @@ func (c statusCommand) blocks(wanted string) statusFinding {
 	return found
 }
 
-func TestStatusReportsRepeatedCrashesUntilAGracefulRestart(t *testing.T) {
+func TestStatusReportsRepeatedCrashesUntilGracefulRestart(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	s := Start(t, Etched)
@@ -49,7 +49,7 @@ func TestStatusReportsRepeatedCrashesUntilAGracefulRestart(t *testing.T) {
 	require.Regexp(t, `"uptimeSeconds":\d`, status.settles().output)
 }
 
-func TestStatusReportsFiveCrashesOfTheLeader(t *testing.T) {
+func TestStatusReportsFiveLeaderCrashes(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched).Members
@@ -61,7 +61,7 @@ func TestStatusReportsFiveCrashesOfTheLeader(t *testing.T) {
 	statusThrough(t, members[0]).blocks("crashes-repeated")
 }
 
-func TestStatusNamesAMemberOfEtcd35InANewerCluster(t *testing.T) {
+func TestStatusReportsEtcd35MemberInNewerCluster(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched).Members
@@ -80,7 +80,7 @@ func TestStatusNamesAMemberOfEtcd35InANewerCluster(t *testing.T) {
 }
 
 //test:long
-func TestStatusPassesEachStepOfARollingRestartOfFiveLeaders(t *testing.T) {
+func TestStatusPassesDuringRollingRestartOfFiveLeaders(t *testing.T) {
 	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
 		members := StartCluster(t, slices.Repeat([]Kind{kind}, 5)).Members
 		for _, s := range members {
@@ -92,7 +92,7 @@ func TestStatusPassesEachStepOfARollingRestartOfFiveLeaders(t *testing.T) {
 	})
 }
 
-func TestStatusReportsTheFourthRestartOfOneMember(t *testing.T) {
+func TestStatusReportsFourthRestartOfOneMember(t *testing.T) {
 	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
 		members := StartCluster(t, []Kind{Etched, Etched, kind}).Members
 		status := statusThrough(t, members[0])
@@ -110,7 +110,7 @@ func TestStatusReportsTheFourthRestartOfOneMember(t *testing.T) {
 }
 
 //test:long
-func TestStatusPassesEachStepOfRepeatedRollingRestarts(t *testing.T) {
+func TestStatusPassesDuringRepeatedRollingRestarts(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, []Kind{Etched, Etched, Etcd}).Members
@@ -124,7 +124,7 @@ func TestStatusPassesEachStepOfRepeatedRollingRestarts(t *testing.T) {
 	}
 }
 
-func TestStatusDoesNotCallAPowerFailureACrashLoopAfterLeaderChanges(t *testing.T) {
+func TestStatusDoesNotReportPowerFailureAsCrashLoop(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, StableLeader).Members
@@ -138,7 +138,7 @@ func TestStatusDoesNotCallAPowerFailureACrashLoopAfterLeaderChanges(t *testing.T
 	require.NotContains(t, status.settles().output, "crashes-repeated")
 }
 
-func TestStatusDoesNotCountRequestedLeaderChanges(t *testing.T) {
+func TestStatusIgnoresRequestedLeaderTransfers(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, StableLeader).Members
@@ -148,7 +148,7 @@ func TestStatusDoesNotCountRequestedLeaderChanges(t *testing.T) {
 	require.NotContains(t, statusThrough(t, members[0]).settles().output, "leader-unstable")
 }
 
-func TestStatusNamesAFrozenMemberWhileItIsStarvedItself(t *testing.T) {
+func TestStatusDetectsFrozenMemberEvenWhenCPUStarved(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched).Members
@@ -172,7 +172,7 @@ func TestStatusNamesAFrozenMemberWhileItIsStarvedItself(t *testing.T) {
 	})
 }
 
-func TestStatusReportsForceNewClusterOnlyWhileThereAreOtherMembers(t *testing.T) {
+func TestStatusReportsForceNewClusterOnlyWithOtherMembers(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	cluster := StartCluster(t, []Kind{Etched})
@@ -189,7 +189,7 @@ func TestStatusReportsForceNewClusterOnlyWhileThereAreOtherMembers(t *testing.T)
 	status.settles()
 }
 
-func TestStatusTellsAMistakenForceNewClusterFromARecovery(t *testing.T) {
+func TestStatusDistinguishesMistakenForceNewClusterFromRecovery(t *testing.T) {
 	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
 		members := StartCluster(t, []Kind{Etched, kind, kind}).Members
 		status := statusThrough(t, members[0])
@@ -207,7 +207,7 @@ func TestStatusTellsAMistakenForceNewClusterFromARecovery(t *testing.T) {
 	})
 }
 
-func TestStatusReportsAMissingDataFileUntilItReturns(t *testing.T) {
+func TestStatusReportsMissingDataFileUntilRestored(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	s := Start(t, Etched)
@@ -227,7 +227,7 @@ func TestStatusReportsAMissingDataFileUntilItReturns(t *testing.T) {
 	}
 }
 
-func TestASnapshotSavesTheDataOfAMemberWhoseFilesWereDeleted(t *testing.T) {
+func TestSnapshotSaveRescuesDataAfterFilesAreDeleted(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	s := Start(t, Etched)
@@ -247,7 +247,7 @@ func TestASnapshotSavesTheDataOfAMemberWhoseFilesWereDeleted(t *testing.T) {
 	require.EqualValues(t, 1, response.Count)
 }
 
-func TestStatusPassesWithAnExpiredCertificateThatNoURLUses(t *testing.T) {
+func TestStatusPassesWithUnusedExpiredCertificate(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	pair := NewAuthority(t).SignChanged(t, func(c *x509.Certificate) {
@@ -258,7 +258,7 @@ func TestStatusPassesWithAnExpiredCertificateThatNoURLUses(t *testing.T) {
 	require.Contains(t, statusThrough(t, s).settles().output, "no advertised peer URL uses TLS")
 }
 
-func TestStatusReportsAMissingDirectoryUntilItReturns(t *testing.T) {
+func TestStatusReportsMissingDirectoryUntilRestored(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	s := Start(t, Etched)
@@ -269,7 +269,7 @@ func TestStatusReportsAMissingDirectoryUntilItReturns(t *testing.T) {
 	status.settles()
 }
 
-func TestStatusNamesARefusedTokenAndUnusableKeys(t *testing.T) {
+func TestStatusReportsRejectedTokenAndUnusableJWTKeys(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	right, odd, key := filepath.Join(t.TempDir(), "key"), filepath.Join(t.TempDir(), "key"), rand.Text()
@@ -292,7 +292,7 @@ func TestStatusNamesARefusedTokenAndUnusableKeys(t *testing.T) {
 	status.settles()
 }
 
-func TestStatusNamesAGivenClientURLThatIsRefused(t *testing.T) {
+func TestStatusReportsUnreachableGivenEndpoint(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched).Members

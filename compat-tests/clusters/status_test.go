@@ -110,7 +110,7 @@ func forStatusKinds(t *testing.T, kinds []Kind, body func(*testing.T, Kind)) {
 	}
 }
 
-func TestStatusNamesADeadAndAFrozenMemberThroughOneEndpoint(t *testing.T) {
+func TestStatusFindsDeadAndFrozenMembersViaOneEndpoint(t *testing.T) {
 	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
 		members := StartCluster(t, []Kind{kind, kind, kind}).Members
 		status := statusThrough(t, members[0])
@@ -128,7 +128,7 @@ func TestStatusNamesADeadAndAFrozenMemberThroughOneEndpoint(t *testing.T) {
 	})
 }
 
-func TestStatusNamesAMemberThatIsCutOffOrWhoseDiskHangs(t *testing.T) {
+func TestStatusReportsPartitionedMemberAndHungDisk(t *testing.T) {
 	t.Parallel()
 	members, cutOff := separable(t, threeEtched...)
 	status, reconnect := statusThrough(t, members[2]), cutOff()
@@ -145,7 +145,7 @@ func TestStatusNamesAMemberThatIsCutOffOrWhoseDiskHangs(t *testing.T) {
 }
 
 //test:long
-func TestStatusChangesNothingAndItsAdviceCuresAFullStore(t *testing.T) {
+func TestStatusIsReadOnlyAndItsAdviceFixesFullStore(t *testing.T) {
 	forStatusKinds(t, []Kind{Etched, Etcd, "etcd-3.5", "etcd-3.6"}, func(t *testing.T, kind Kind) {
 		s := Start(t, kind, "--quota-backend-bytes=4000000")
 		status, c, value := statusThrough(t, s), client(t, s), make([]byte, 100_000)
@@ -165,7 +165,7 @@ func TestStatusChangesNothingAndItsAdviceCuresAFullStore(t *testing.T) {
 	})
 }
 
-func TestStatusFindsALearnerEvenVotersAndSeparateClusters(t *testing.T) {
+func TestStatusReportsLearnerEvenVotersAndSeparateClusters(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	cluster := StartCluster(t, []Kind{Etched})
@@ -180,7 +180,7 @@ func TestStatusFindsALearnerEvenVotersAndSeparateClusters(t *testing.T) {
 	statusThrough(t, Start(t, Etched), "--endpoints="+Start(t, Etched).Client).finds(2, "separate-clusters")
 }
 
-func TestStatusIsNotHealthyWithoutALoginAndSeesALostQuorumWithoutOne(t *testing.T) {
+func TestStatusFailsOnBadPasswordAndDetectsLostQuorumWithoutLogin(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, "--bcrypt-cost=4").Members
@@ -200,7 +200,7 @@ func TestStatusIsNotHealthyWithoutALoginAndSeesALostQuorumWithoutOne(t *testing.
 	status.finds(5, "no-answer")
 }
 
-func TestStatusNamesTheMemberWithAWrongOrOldCertificate(t *testing.T) {
+func TestStatusReportsMemberWithWrongOrExpiringCertificate(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	right, wrong := NewAuthority(t), NewAuthority(t)
@@ -219,7 +219,7 @@ func TestStatusNamesTheMemberWithAWrongOrOldCertificate(t *testing.T) {
 	status.finds(2, "peer-certificate m2", "renewal-missing m2", "certificate-expires m2")
 }
 
-func TestStatusWarnsOfAShortLivedPeerCertificateOnlyWhenItIsDue(t *testing.T) {
+func TestStatusWarnsOfShortLivedPeerCertOnlyNearExpiry(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	authority := NewAuthority(t)
@@ -234,7 +234,7 @@ func TestStatusWarnsOfAShortLivedPeerCertificateOnlyWhenItIsDue(t *testing.T) {
 	start(23*time.Hour).finds(2, "certificate-expires")
 }
 
-func TestStatusAndTheLogAdviseOlderCopiesOnlyWhatWorksWithTheirQuorum(t *testing.T) {
+func TestStatusAndLogAdviceForStaleDataDirsDependsOnQuorum(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched).Members

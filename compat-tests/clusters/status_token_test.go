@@ -8,7 +8,7 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-func TestStatusNamesAMemberWithAnotherClusterToken(t *testing.T) {
+func TestStatusReportsMemberWithOtherClusterToken(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	cluster := PrepareCluster(t, threeEtched)

@@ -46,7 +46,7 @@ func idsOf(t *testing.T, s *Server) (cluster, member uint64) {
 	return answer.Header.ClusterId, answer.Header.MemberId
 }
 
-func TestASingleServerGivesItsStoreToNobody(t *testing.T) {
+func TestSingleServerRejectsStoreTransfer(t *testing.T) {
 	inSetups(t, []setup{{}, {secure: true}}, func(t *testing.T, u setup) {
 		s := u.start(t, 1, "--audit-log-outputs=stderr").Members[0]
 		cluster, member := idsOf(t, s)
@@ -54,7 +54,7 @@ func TestASingleServerGivesItsStoreToNobody(t *testing.T) {
 	})
 }
 
-func TestTheStoreGoesOnlyToTheProcessAtAMembersURLAndIsAudited(t *testing.T) {
+func TestStoreTransferRequiresMemberPeerURLAndIsAudited(t *testing.T) {
 	inSetups(t, joiningAnywhere, func(t *testing.T, u setup) {
 		members := u.start(t, 2, "--audit-log-outputs=stderr").Members
 		donor, other := members[0], members[1]
@@ -74,7 +74,7 @@ func TestTheStoreGoesOnlyToTheProcessAtAMembersURLAndIsAudited(t *testing.T) {
 	})
 }
 
-func TestOneSoundStoreRepairsTwoDamagedOnes(t *testing.T) {
+func TestOneHealthyStoreRepairsTwoCorruptStores(t *testing.T) {
 	inSetups(t, []setup{{}, {secure: true, distant: true}}, func(t *testing.T, u setup) {
 		members := u.start(t, 3).Members
 		sound, damaged := members[0], members[1:]
@@ -89,7 +89,7 @@ func TestOneSoundStoreRepairsTwoDamagedOnes(t *testing.T) {
 	})
 }
 
-func TestMembersServeAgainWhenAReadFaultHasPassed(t *testing.T) {
+func TestMembersRecoverFromTransientReadFault(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := setup{}.start(t, 2).Members
@@ -109,7 +109,7 @@ func TestMembersServeAgainWhenAReadFaultHasPassed(t *testing.T) {
 	allServe(t, "b-value-to-find", members...)
 }
 
-func TestARecordOfDamageIsCheckedAgainAtTheStart(t *testing.T) {
+func TestDamageMarkerIsRecheckedAtStartup(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := setup{}.start(t, 2).Members
@@ -126,7 +126,7 @@ func TestARecordOfDamageIsCheckedAgainAtTheStart(t *testing.T) {
 }
 
 // ETCHED_OLD_BIN names the program of an earlier release that has repairs.
-func TestARollingUpgradeFromAnEarlierReleaseKeepsRepairsWorking(t *testing.T) {
+func TestRollingUpgradeFromAnEarlierReleaseKeepsRepairsWorking(t *testing.T) {
 	t.Parallel()
 	Needs(t, "$ETCHED_OLD_BIN")
 	const old = Kind("etched_old")

@@ -31,7 +31,7 @@ func withStrayLease(t *testing.T) ([]*Server, clientv3.LeaseID) {
 	return members, lease.ID
 }
 
-func TestAStrayLeaseIsReportedAndStopsNothing(t *testing.T) {
+func TestDivergentLeaseLogsWarningWithoutAlarm(t *testing.T) {
 	members, lease := withStrayLease(t)
 	members[2].Stop(t)
 	members[2].Kind = Etched
@@ -53,7 +53,7 @@ func TestAStrayLeaseIsReportedAndStopsNothing(t *testing.T) {
 	}
 }
 
-func TestAKeyOfAStrayLeaseRaisesTheAlarm(t *testing.T) {
+func TestKeyOnDivergentLeaseRaisesAlarm(t *testing.T) {
 	members, lease := withStrayLease(t)
 	put(t, client(t, members[0]), "key", "before")
 	_, err := client(t, members[0]).Put(soon(t), "key", "only here", clientv3.WithLease(lease))

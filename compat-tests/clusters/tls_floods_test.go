@@ -70,7 +70,7 @@ func TestIncomingHandshakesRunOnTheirOwnThreads(t *testing.T) {
 }
 
 //test:timed
-func TestRefusedAndSilentCallersDoNotDisturbTheCluster(t *testing.T) {
+func TestRefusedAndSilentTLSClientsDoNotDisturbCluster(t *testing.T) {
 	for _, caller := range append(refusedStrangers(t), silentStrangers(t)...) {
 		for _, port := range []string{"peer", "client", "metrics", "proxy"} {
 			for _, kind := range comparedKinds() {

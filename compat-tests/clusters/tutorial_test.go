@@ -104,7 +104,7 @@ func startTutorialShell(t *testing.T) func(command string) string {
 	}
 }
 
-func TestTheTutorialWorksAsPrinted(t *testing.T) {
+func TestTutorialCommandsWork(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {

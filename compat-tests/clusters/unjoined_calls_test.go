@@ -28,7 +28,7 @@ func firstResponse[Q, A any](stream grpc.BidiStreamingClient[Q, A], err error, r
 	return err
 }
 
-func TestTheFirstMemberToRestartTellsNoClientThatThereIsNoLeader(t *testing.T) {
+func TestFirstRestartedMemberWaitsInsteadOfReturningNoLeader(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched).Members
@@ -103,7 +103,7 @@ func atOtherHost(t *testing.T, address string) string {
 	return "http://" + net.JoinHostPort("127.0.0.9", port)
 }
 
-func TestAMemberThatCannotJoinFindsTheOthersByGRPC(t *testing.T) {
+func TestUnjoinedMemberProbesOtherMembersByGRPC(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	// Each function returns the flags of the member `s`. The last of `all` is the one that cannot join.

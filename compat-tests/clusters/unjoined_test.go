@@ -60,7 +60,7 @@ func readLocally(t *testing.T, conn *grpc.ClientConn, want string) {
 	require.Equal(t, want, string(response.Kvs[0].Value))
 }
 
-func TestClientsWithOtherEndpointsDoNotUseAMemberThatCannotJoin(t *testing.T) {
+func TestMultiEndpointClientsAvoidUnjoinedMember(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	for name, setup := range map[string]struct {
@@ -114,7 +114,7 @@ func TestClientsWithOtherEndpointsDoNotUseAMemberThatCannotJoin(t *testing.T) {
 	}
 }
 
-func TestAMemberWithAWrongPeerCertificateHidesButServesHTTP2Requests(t *testing.T) {
+func TestMemberWithWrongPeerCertHoldsGRPCButServesHTTP2(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	peers := NewAuthority(t)
@@ -150,7 +150,7 @@ func TestAMemberWithAWrongPeerCertificateHidesButServesHTTP2Requests(t *testing.
 	heldConnection(t, lost)
 }
 
-func TestMembersServeTheirDataWhenAllPeerCertificatesHaveExpired(t *testing.T) {
+func TestMembersServeLocalReadsWhenAllPeerCertsExpired(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	peers := NewAuthority(t)
@@ -171,7 +171,7 @@ func TestMembersServeTheirDataWhenAllPeerCertificatesHaveExpired(t *testing.T) {
 	}
 }
 
-func TestASurvivorIsVisibleOnlyWhileTheOthersAreDown(t *testing.T) {
+func TestUnjoinedMemberServesOnlyWhileOthersAreDown(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	// The relays accept connections for the stopped members, as sidecars do.
@@ -231,7 +231,7 @@ func TestASurvivorIsVisibleOnlyWhileTheOthersAreDown(t *testing.T) {
 	readLocally(t, held, "old")
 }
 
-func TestRenewalsWithAPasswordDoNotWaitAtAVisibleMemberThatCannotJoin(t *testing.T) {
+func TestAuthenticatedKeepAliveIsRedirectedByUnjoinedMember(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	healthy, lost := cutOffWithUsers(t)
@@ -252,7 +252,7 @@ func TestRenewalsWithAPasswordDoNotWaitAtAVisibleMemberThatCannotJoin(t *testing
 	})
 }
 
-func TestAGateRevealsAMemberThatCannotJoin(t *testing.T) {
+func TestUnjoinedMemberServesWhenHidingIsDisabled(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members, relays := behindRelays(t, threeEtched, 0)

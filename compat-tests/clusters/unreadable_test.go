@@ -14,7 +14,7 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-func TestAFileThatCannotBeReadAtTheStartIsRepaired(t *testing.T) {
+func TestUnreadableFileAtStartupIsRepaired(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	library := filepath.Join(t.TempDir(), "unreadable.so")

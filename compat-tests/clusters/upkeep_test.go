@@ -28,7 +28,7 @@ func exceedQuota(t *testing.T, small *Server) {
 	})
 }
 
-func TestAnAlarmThatAPersonRaisedOutlastsARestartAndTheAlarmOfAMember(t *testing.T) {
+func TestManualAlarmSurvivesRestartAndAutoDisarm(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	members := StartCluster(t, []Kind{Etched, Etched, Etched}).Members
@@ -47,7 +47,7 @@ func TestAnAlarmThatAPersonRaisedOutlastsARestartAndTheAlarmOfAMember(t *testing
 	require.Equal(t, raised.MemberID, left[0].MemberID)
 }
 
-func TestAMemberThatMissedManyWritesGetsThemAndNoSnapshot(t *testing.T) {
+func TestMemberCatchesUpOnManyWritesWithoutSnapshot(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	members := StartCluster(t, []Kind{Etched, Etched, Etched}, StableLeader).Members
@@ -74,7 +74,7 @@ func TestAMemberThatMissedManyWritesGetsThemAndNoSnapshot(t *testing.T) {
 	require.False(t, hasSnapshot(members[2]))
 }
 
-func TestTheAlarmOfARemovedMemberEnds(t *testing.T) {
+func TestRemovedMemberAlarmIsCleared(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	members := StartCluster(t, []Kind{Etched, Etcd, Etched}, StableLeader, "--strict-reconfig-check=false").Members

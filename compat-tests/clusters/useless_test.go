@@ -78,7 +78,7 @@ func starve(t *testing.T, _ map[*Server]*PeerRelay, victims ...*Server) {
 	}
 }
 
-func TestWritesGoOnWhenTheLinksOfTheLeaderLoseLargePackets(t *testing.T) {
+func TestWritesContinueWhenLeaderLinksDropLargePackets(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members, relays := behindRelays(t, []Kind{Etched, Etched, Etcd}, 0)
@@ -105,7 +105,7 @@ func putTimes(c *clientv3.Client, span time.Duration) time.Duration {
 }
 
 // It measures, so it needs a quiet machine.
-func TestAUselessLeaderHandsOverOnlyToAMemberThatWouldDoBetter(t *testing.T) {
+func TestUselessLeaderTransfersOnlyToHealthierMember(t *testing.T) {
 	Needs(t, "$ETCHED_USELESS_LEADERS")
 	NeedsEtched(t)
 	three := []Kind{Etched, Etched, Etched}
@@ -169,7 +169,7 @@ func flood(t *testing.T, at []*clientv3.Client, callers int, request func(key st
 }
 
 // ETCHED_FLOODS_FOR=30m starts it.
-func TestFloodsOfDistantMembersChangeNoLeader(t *testing.T) {
+func TestFloodsOfDistantMembersCauseNoElection(t *testing.T) {
 	Needs(t, "$ETCHED_FLOODS_FOR")
 	span, err := time.ParseDuration(os.Getenv("ETCHED_FLOODS_FOR"))
 	require.NoError(t, err)

@@ -210,7 +210,7 @@ func awaitRest(t *testing.T, s *Server, span time.Duration) {
 }
 
 //test:long
-func TestAVolumeWithScatteredFreePagesGetsFullAndFreeAgain(t *testing.T) {
+func TestFullVolumeWithScatteredFreePagesRecovers(t *testing.T) {
 	u := onVolumes(t, []Kind{Etched}, volumeBytes, 1)
 	require.ErrorIs(t, u.write("ab", 0, 3900, volumeBytes), rpctypes.ErrNoSpace)
 	u.remove("a")
@@ -225,7 +225,7 @@ func TestAVolumeWithScatteredFreePagesGetsFullAndFreeAgain(t *testing.T) {
 	u.awaitWrites()
 }
 
-func TestAServerFreesItselfAfterAnotherProgramHasTakenTheLastBytesOfItsVolume(t *testing.T) {
+func TestServerRecoversAfterAnotherProcessFillsVolume(t *testing.T) {
 	u := onVolumes(t, []Kind{Etched}, 2*volumeBytes, 1)
 	require.NoError(t, u.write("a", 0, 100_000, volumeBytes/2))
 	awaitRest(t, u.members[0], time.Second)
@@ -237,7 +237,7 @@ func TestAServerFreesItselfAfterAnotherProgramHasTakenTheLastBytesOfItsVolume(t 
 	u.check()
 }
 
-func TestDeletionsWorkAfterARestartWhileAnotherProgramTakesAllSpaceThatGetsFree(t *testing.T) {
+func TestDeletesWorkAfterRestartWhileAnotherProcessFillsVolume(t *testing.T) {
 	u := onVolumes(t, []Kind{Etched}, 2*volumeBytes, 1)
 	server := u.members[0]
 	require.NoError(t, u.write("abc", 0, 100_000, volumeBytes/4))
@@ -252,7 +252,7 @@ func TestDeletionsWorkAfterARestartWhileAnotherProgramTakesAllSpaceThatGetsFree(
 }
 
 // A crash can come between the alarm and the file that calls it the member's own.
-func TestAServerThatStartsOnAFullDiskDisarmsItsAlarmWhenThereIsSpace(t *testing.T) {
+func TestServerStartedOnFullDiskClearsAlarmWhenSpaceReturns(t *testing.T) {
 	u := onVolumes(t, []Kind{Etched}, 2*volumeBytes, 1)
 	server := u.members[0]
 	request := &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: id(t, server), Alarm: pb.AlarmType_NOSPACE}
@@ -269,7 +269,7 @@ func TestAServerThatStartsOnAFullDiskDisarmsItsAlarmWhenThereIsSpace(t *testing.
 	u.awaitWrites()
 }
 
-func TestWritesThatAnAlarmRefusesTakeNoSpaceInTheLog(t *testing.T) {
+func TestWritesRejectedByAlarmAreNotProposed(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, StableLeader).Members
@@ -313,7 +313,7 @@ func withOneFullVolume(t *testing.T, others Kind, leads bool, flags ...string) (
 
 func isOutForSpace(s *Server) bool { return strings.Contains(s.Log(), "waiting for space on the disk") }
 
-func TestAClusterGoesOnWithoutAMemberWhoseDiskIsFull(t *testing.T) {
+func TestClusterKeepsServingWhenOneDiskIsFull(t *testing.T) {
 	t.Parallel()
 	for name, others := range map[string]Kind{"follower": Etched, "leader": Etched, "mixed": Etcd} {
 		t.Run(name, func(t *testing.T) {
@@ -334,7 +334,7 @@ func TestAClusterGoesOnWithoutAMemberWhoseDiskIsFull(t *testing.T) {
 }
 
 // The others never have the 128 MiB that count as plenty of space.
-func TestAMemberWithASmallerVolumeDoesNotBlockWritesAfterAllKeysAreDeleted(t *testing.T) {
+func TestSmallVolumeMemberDoesNotBlockWritesAfterDeletingAllKeys(t *testing.T) {
 	NeedsEtched(t)
 	Needs(t, "namespaces")
 	t.Parallel()
@@ -361,7 +361,7 @@ func TestAMemberWithASmallerVolumeDoesNotBlockWritesAfterAllKeysAreDeleted(t *te
 	u.check()
 }
 
-func TestAFullMemberKeepsItsAlarmOnlyWhileTheQuorumNeedsIt(t *testing.T) {
+func TestFullMemberKeepsAlarmOnlyWhileNeededForQuorum(t *testing.T) {
 	u, full, _ := withOneFullVolume(t, Etched, false, "--election-timeout=2500")
 	other := u.members[1]
 	other.Kill()
@@ -376,7 +376,7 @@ func TestAFullMemberKeepsItsAlarmOnlyWhileTheQuorumNeedsIt(t *testing.T) {
 }
 
 //test:long
-func TestMembersOnSmallVolumesOutlastARandomLife(t *testing.T) {
+func TestMembersOnSmallVolumesSurviveRandomEvents(t *testing.T) {
 	t.Parallel()
 	steps, err := strconv.Atoi(cmp.Or(os.Getenv("ETCHED_VOLUME_STEPS"), "6"))
 	require.NoError(t, err)

@@ -32,7 +32,7 @@ doubts() {
 }
 `
 
-func TestStartCreatesAnEmptyClusterOnWipedMachines(t *testing.T) {
+func TestStartCreatesEmptyClusterOnWipedMachines(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
@@ -57,7 +57,7 @@ grep kept $MACHINES/n3/lib/etched/before/1/member/snap/db
 	})
 }
 
-func TestStartCreatesAnEmptyClusterOnAWipedSingleServer(t *testing.T) {
+func TestStartCreatesEmptyClusterOnWipedSingleServer(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
@@ -82,7 +82,7 @@ starts_empty 1
 	})
 }
 
-func TestAnyDoubtAboutAMachinePreventsAnEmptyCluster(t *testing.T) {
+func TestStartRefusesEmptyClusterIfAnyMachineMayHaveData(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
@@ -120,7 +120,7 @@ after true 'settings outside'
 	})
 }
 
-func TestAnInterruptedAddResumesAfterAFailedRestore(t *testing.T) {
+func TestInterruptedAddResumesAfterFailedRestore(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {

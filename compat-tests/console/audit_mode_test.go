@@ -10,7 +10,7 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-func TestANewAuditLogIsPrivateAndAnExistingOneKeepsItsMode(t *testing.T) {
+func TestNewAuditLogIsPrivateAndExistingOneKeepsMode(t *testing.T) {
 	NeedsEtched(t)
 	folder := t.TempDir()
 	path := func(name string) string { return filepath.Join(folder, name) }

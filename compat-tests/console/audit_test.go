@@ -80,7 +80,7 @@ func putOf(key string, lease int64) *pb.PutRequest {
 	return &pb.PutRequest{Key: []byte(key), Value: []byte("the-value"), Lease: lease}
 }
 
-func TestTheAuditLogHasEveryWayInAndNoSecret(t *testing.T) {
+func TestAuditLogCoversAllAPIsAndOmitsSecrets(t *testing.T) {
 	NeedsEtched(t)
 	path := filepath.Join(t.TempDir(), "audit.log")
 	server := StartIn(t, Etched, []string{"ETCD_AUDIT_LOG_OUTPUTS=" + path}, "--audit-log-exclude-prefixes=/app/beat/", "--bcrypt-cost=4")
@@ -152,7 +152,7 @@ func TestTheAuditLogHasEveryWayInAndNoSecret(t *testing.T) {
 	}
 }
 
-func TestTheAuditLogIsRightAboutWritesWithLargeAnswers(t *testing.T) {
+func TestAuditLogRecordsWritesWithLargeResponses(t *testing.T) {
 	NeedsEtched(t)
 	path := filepath.Join(t.TempDir(), "audit.log")
 	server := Start(t, Etched, "--audit-log-outputs", path)
@@ -172,7 +172,7 @@ func TestTheAuditLogIsRightAboutWritesWithLargeAnswers(t *testing.T) {
 	}
 }
 
-func TestTheCommandOfTheManualFindsWhoDeletedAKeyInACluster(t *testing.T) {
+func TestDocumentedAuditQueryFindsWhoDeletedKey(t *testing.T) {
 	NeedsEtched(t)
 	folder, authority := t.TempDir(), NewAuthority(t)
 	own := authority.Sign(t, "server", "localhost")
@@ -218,7 +218,7 @@ func TestTheCommandOfTheManualFindsWhoDeletedAKeyInACluster(t *testing.T) {
 	}
 }
 
-func TestTheAuditLogIsRotatedAndAFullDiskOnlyDropsLines(t *testing.T) {
+func TestAuditLogRotatesAndDropsLinesOnFullDisk(t *testing.T) {
 	NeedsEtched(t)
 	folder := t.TempDir()
 	rotated := Start(t, Etched, "--audit-log-outputs", filepath.Join(folder, "audit.log"), `--audit-log-rotation-config-json={"maxsize":1}`)
@@ -243,7 +243,7 @@ func TestTheAuditLogIsRotatedAndAFullDiskOnlyDropsLines(t *testing.T) {
 	}
 }
 
-func TestWrongFlagsOfTheAuditLogAreRefused(t *testing.T) {
+func TestInvalidAuditLogFlagsAreRejected(t *testing.T) {
 	NeedsEtched(t)
 	path := filepath.Join(t.TempDir(), "log")
 	for text, flags := range map[string][]string{
@@ -260,7 +260,7 @@ func TestWrongFlagsOfTheAuditLogAreRefused(t *testing.T) {
 }
 
 // The member that has proposed a deletion may be killed before it logs it. Here it has no audit log at all.
-func TestTheAuditLogHasTheDeletionsThatAnotherMemberHasProposed(t *testing.T) {
+func TestAuditLogRecordsDeletionsProposedByOtherMembers(t *testing.T) {
 	NeedsEtched(t)
 	path := filepath.Join(t.TempDir(), "audit.log")
 	cluster := PrepareCluster(t, []Kind{Etched, Etched}, StableLeader)
@@ -289,7 +289,7 @@ func TestTheAuditLogHasTheDeletionsThatAnotherMemberHasProposed(t *testing.T) {
 	}
 }
 
-func TestTheAuditLogHasADeletionFromJustBeforeAKill(t *testing.T) {
+func TestAuditLogReplaysDeletionAfterKill(t *testing.T) {
 	NeedsEtched(t)
 	path := filepath.Join(t.TempDir(), "audit.log")
 	server := Start(t, Etched, "--audit-log-outputs", path)

@@ -20,7 +20,7 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-func TestTheMembersOfTheConsoleHaveTheFieldsOfAllReleases(t *testing.T) {
+func TestConsoleMembersResponseKeepsReleasedFields(t *testing.T) {
 	c := startConsole(t)
 	var answer, member fields
 	WithinSlowly(t, time.Minute, "a status and metrics", func() bool {
@@ -44,7 +44,7 @@ func TestTheMembersOfTheConsoleHaveTheFieldsOfAllReleases(t *testing.T) {
 	require.Equal(t, []any{true, true, false}, []any{status["is_leader"], metrics["has_leader"], member["is_denied"]})
 }
 
-func TestTheConsoleShowsAConditionThatAMemberExports(t *testing.T) {
+func TestConsoleShowsExportedCondition(t *testing.T) {
 	NeedsEtched(t)
 	s := Start(t, Etched)
 	c := startConsoleAt(t, s)
@@ -57,7 +57,7 @@ func TestTheConsoleShowsAConditionThatAMemberExports(t *testing.T) {
 	WithinSlowly(t, time.Minute, "the end of the finding", func() bool { return !shows() })
 }
 
-func TestTheConsoleAddsNoLoadToSlowMembers(t *testing.T) {
+func TestConsoleAddsNoLoadToSlowMembers(t *testing.T) {
 	NeedsEtched(t)
 	members := StartCluster(t, []Kind{Etched, Etched, Etched}, StableLeader).Members
 	c := startConsoleAt(t, members[0])
@@ -87,6 +87,6 @@ func TestTheConsoleAddsNoLoadToSlowMembers(t *testing.T) {
 	require.LessOrEqual(t, statusCalls()-before, 2*samples)
 }
 
-func TestTheCommandsOfThePageNameTheEndpoints(t *testing.T) {
+func TestConsoleCommandsIncludeEndpoints(t *testing.T) {
 	require.Contains(t, startConsole(t).ask("about", fields{}), `"etcdctl":"ETCDCTL_ENDPOINTS=http://`)
 }

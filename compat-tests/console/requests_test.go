@@ -68,7 +68,7 @@ func (c *openConsole) put(key, value string, lease int64) (revision int64) {
 	return must(c.kv.Put(c.Context(), &pb.PutRequest{Key: []byte(key), Value: []byte(value), Lease: lease})).Header.Revision
 }
 
-func TestTheConsoleShowsLocksOfBothKindsAndBringsNoneBack(t *testing.T) {
+func TestConsoleListsLocksAndRefusesToRestoreThem(t *testing.T) {
 	c := startConsole(t)
 	c.put("/locks/report", "owner", c.lease)
 	c.put("/queue/7", "", c.lease)
@@ -94,7 +94,7 @@ func TestTheConsoleShowsLocksOfBothKindsAndBringsNoneBack(t *testing.T) {
 	require.Equal(t, []string{"/locks/readme", "/services/clock"}, keys)
 }
 
-func TestTheConsoleHidesASecretThatItCannotDecode(t *testing.T) {
+func TestConsoleHidesUndecodableSecret(t *testing.T) {
 	c := startConsole(t)
 	for key, value := range map[string]string{
 		"/registry/secrets/a/cut":       `{"data":{"password":"hunter"`,
@@ -125,7 +125,7 @@ func TestTheConsoleHidesASecretThatItCannotDecode(t *testing.T) {
 	require.Equal(t, []int{10, 1}, []int{strings.Count(found, "excerpt"), strings.Count(found, "hunter")}, found)
 }
 
-func TestTheConsoleSearchesATextAsItIsWrittenAndAsBytes(t *testing.T) {
+func TestConsoleSearchMatchesLiteralAndEscapedText(t *testing.T) {
 	c := startConsole(t)
 	for _, value := range []string{`C:\new\x64`, `C:\newd`, `C:\new`} {
 		c.put(value, value, 0)

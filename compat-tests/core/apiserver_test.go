@@ -10,7 +10,7 @@ import (
 	"etched.local/compat-tests/support/harness"
 )
 
-func TestAnApiserverCreatesListsWatchesAndDeletesObjects(t *testing.T) {
+func TestApiserverCreatesListsWatchesAndDeletesObjects(t *testing.T) {
 	harness.Needs(t, "kube-apiserver")
 	configMap := func(value, version string) kube.Object {
 		metadata := kube.Object{"name": "settings", "resourceVersion": version}

@@ -81,7 +81,7 @@ func (w *writers) requireStored(t *testing.T, client *clientv3.Client) *clientv3
 	return response
 }
 
-func TestAKilledServerKeepsEveryAcknowledgedWrite(t *testing.T) {
+func TestKilledServerKeepsEveryAcknowledgedWrite(t *testing.T) {
 	t.Parallel()
 	server := Start(t, Etched)
 	for round := range 3 {
@@ -98,7 +98,7 @@ func TestAKilledServerKeepsEveryAcknowledgedWrite(t *testing.T) {
 	}
 }
 
-func TestThreeMembersLoseNoWriteAndNoEventWhenTheLeaderIsKilled(t *testing.T) {
+func TestLeaderKillLosesNoWritesOrEvents(t *testing.T) {
 	t.Parallel()
 	members := StartCluster(t, []Kind{Etched, Etched, Etched}).Members
 	client := connect(t, members...)

@@ -54,7 +54,7 @@ func clientCommands(t *testing.T) [][]string {
 	}
 }
 
-func TestEachClientCommandUsesTlsWithOnlyACa(t *testing.T) {
+func TestCACertFlagAloneEnablesTLSForAllCommands(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	ca := harness.NewAuthority(t)
@@ -73,7 +73,7 @@ func TestEachClientCommandUsesTlsWithOnlyACa(t *testing.T) {
 	}
 }
 
-func TestEachClientCommandEndsAtAMistakeInTlsOrLoginAndNamesTheFlag(t *testing.T) {
+func TestCommandsNameFlagOnTLSOrLoginError(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	ca := harness.NewAuthority(t)
@@ -113,7 +113,7 @@ func enableThreeUsers(c *Case) {
 	}
 }
 
-func TestABackupByAUserWithoutTheRoleRootEndsAndNamesTheRole(t *testing.T) {
+func TestBackupRequiresRootRole(t *testing.T) {
 	onEach(t, func(t *testing.T, from *Case) {
 		enableThreeUsers(from)
 		for _, user := range []string{"", "nobody:secret", "reader:secret"} {
@@ -123,7 +123,7 @@ func TestABackupByAUserWithoutTheRoleRootEndsAndNamesTheRole(t *testing.T) {
 	}, olderSources...)
 }
 
-func TestABackupCommandRefusesWhatItWouldMisread(t *testing.T) {
+func TestBackupRejectsAmbiguousArguments(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	b, work, endpoint := releasedBackup(t), t.TempDir(), harness.FreePort(t)
@@ -158,7 +158,7 @@ func TestABackupCommandRefusesWhatItWouldMisread(t *testing.T) {
 	require.Empty(t, left)
 }
 
-func TestARestoreOfKeysFitsIntoTheLimitsOfTheClusterAndCanBeOfOneKey(t *testing.T) {
+func TestKeyRestoreRespectsClusterLimitsAndSupportsSingleKey(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	for _, kind := range []harness.Kind{harness.Etcd, harness.Etched} {
@@ -184,7 +184,7 @@ func TestARestoreOfKeysFitsIntoTheLimitsOfTheClusterAndCanBeOfOneKey(t *testing.
 	}
 }
 
-func TestARestoreOfAPrefixNeitherRevivesNorBreaksALock(t *testing.T) {
+func TestPrefixRestoreSkipsLockKeys(t *testing.T) {
 	onEach(t, func(t *testing.T, from *Case) {
 		put := func(key, value string, lease int64) int64 {
 			answer, err := from.KV.Put(t.Context(), &pb.PutRequest{Key: []byte(key), Value: []byte(value), Lease: lease})
@@ -213,7 +213,7 @@ func TestARestoreOfAPrefixNeitherRevivesNorBreaksALock(t *testing.T) {
 	})
 }
 
-func TestTheConsoleRestoresTheLargestValueFromAnEncryptedBackup(t *testing.T) {
+func TestConsoleRestoresLargestValueFromEncryptedBackup(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	from, b := sourceOf(t, harness.Etched, "--max-request-bytes", "20000"), inFolder(t)
@@ -250,7 +250,7 @@ func TestTheConsoleRestoresTheLargestValueFromAnEncryptedBackup(t *testing.T) {
 	require.Equal(t, http.StatusConflict, post("/api/change", change))
 }
 
-func TestABackupIsEncryptedWithPublicKeysAndCheckedWithoutAKey(t *testing.T) {
+func TestBackupEncryptsToPublicKeysAndIsCheckedWithoutIdentity(t *testing.T) {
 	onEach(t, func(t *testing.T, from *Case) {
 		b, identity := inFolder(t), ageKeyFile(t, secretAgeKey)
 		from.Put("secret-name", "in the base")
@@ -297,7 +297,7 @@ func TestABackupIsEncryptedWithPublicKeysAndCheckedWithoutAKey(t *testing.T) {
 	})
 }
 
-func TestABackupGivesASnapshotFileOfAnyRevisionThatEtcdutlRestores(t *testing.T) {
+func TestBackupExportsSnapshotThatEtcdutlRestores(t *testing.T) {
 	onEach(t, func(t *testing.T, from *Case) {
 		b, folder := inFolder(t), t.TempDir()
 		running := b.started(t, from.Server.URL(), "--piece-interval", "1h")
@@ -321,7 +321,7 @@ func TestABackupGivesASnapshotFileOfAnyRevisionThatEtcdutlRestores(t *testing.T)
 	})
 }
 
-func TestABackupStoresPiecesAtItsIntervalAndWhenTheClusterIsLost(t *testing.T) {
+func TestBackupFlushesAtIntervalAndOnClusterLoss(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	from, hourly, usual := sourceOf(t, harness.Etched), inFolder(t), inFolder(t)
@@ -338,7 +338,7 @@ func TestABackupStoresPiecesAtItsIntervalAndWhenTheClusterIsLost(t *testing.T) {
 	stop(t, running)
 }
 
-func TestARecoveryPassesOverAMemberWithTheAlarmCorrupt(t *testing.T) {
+func TestRecoverSkipsMemberWithCorruptAlarm(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	members := harness.StartCluster(t, []harness.Kind{harness.Etched, harness.Etcd, harness.Etched}, harness.StableLeader).Members
@@ -362,7 +362,7 @@ func TestARecoveryPassesOverAMemberWithTheAlarmCorrupt(t *testing.T) {
 	}
 }
 
-func TestABackupOfTheFirstEncryptedFormatIsRestored(t *testing.T) {
+func TestFirstEncryptedBackupFormatIsRestorable(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	b := backups{place: filepath.Join("testdata", "backup-age")}

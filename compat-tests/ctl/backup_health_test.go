@@ -70,7 +70,7 @@ func compactPhysically(c *Case, revision int64) {
 	require.NoError(c, err)
 }
 
-func TestABackupTakesNothingFromAMemberThatLags(t *testing.T) {
+func TestBackupRejectsDataFromLaggingMember(t *testing.T) {
 	onEach(t, func(t *testing.T, from *Case) {
 		b, through := inFolder(t), laggingBalancerTo(t, from)
 		from.Put("first", "1")
@@ -93,7 +93,7 @@ func releasedBackup(t *testing.T) backups {
 	return b
 }
 
-func TestABackupOfTheFirstReleaseIsRestoredAndContinued(t *testing.T) {
+func TestFirstReleaseBackupIsRestoredAndContinued(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	b := releasedBackup(t)
@@ -107,7 +107,7 @@ func TestABackupOfTheFirstReleaseIsRestoredAndContinued(t *testing.T) {
 	b.matches(t, restored, 4)
 }
 
-func TestABackupWhoseBaseHasLessThanItsNameSaysIsCompletedFromPiecesOrRefused(t *testing.T) {
+func TestBackupWithShortBaseIsCompletedFromPiecesOrRejected(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	b := releasedBackup(t)
@@ -125,7 +125,7 @@ func TestABackupWhoseBaseHasLessThanItsNameSaysIsCompletedFromPiecesOrRefused(t 
 }
 
 // All cases wait for the same half minute.
-func TestABackupNoticesLostObjectsWhileItRunsAndStoresANewBase(t *testing.T) {
+func TestRunningBackupDetectsLostObjectsAndStoresNewBase(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	var ends []func()
@@ -159,7 +159,7 @@ func TestABackupNoticesLostObjectsWhileItRunsAndStoresANewBase(t *testing.T) {
 	}
 }
 
-func TestABackupOfAClusterThatTheSameScriptMadeAnewBeginsANewTimeline(t *testing.T) {
+func TestBackupStartsNewTimelineForRecreatedCluster(t *testing.T) {
 	onEach(t, func(t *testing.T, first *Case) {
 		provision := func(c *Case, secret string) *Case {
 			c.Put("/secret", secret)
@@ -192,7 +192,7 @@ func TestABackupOfAClusterThatTheSameScriptMadeAnewBeginsANewTimeline(t *testing
 	})
 }
 
-func TestABackupWhoseClockWasWrongHasTheRightTimesAgainAndWarnsOfTheOthers(t *testing.T) {
+func TestBackupRecoversFromClockJumpAndWarnsOfAmbiguousTimes(t *testing.T) {
 	onEach(t, func(t *testing.T, from *Case) {
 		b := inFolder(t)
 		writer, set := b.withClock(t)
@@ -220,7 +220,7 @@ func TestABackupWhoseClockWasWrongHasTheRightTimesAgainAndWarnsOfTheOthers(t *te
 	})
 }
 
-func TestARestoredClusterHasOnlyTheHistoryThatItHadAndTakesWrites(t *testing.T) {
+func TestRestoredClusterOmitsCompactedHistoryAndAcceptsWrites(t *testing.T) {
 	onEach(t, func(t *testing.T, from *Case) {
 		b := inFolder(t)
 		running := b.started(t, from.Server.URL())
@@ -250,7 +250,7 @@ func TestARestoredClusterHasOnlyTheHistoryThatItHadAndTakesWrites(t *testing.T) 
 	})
 }
 
-func TestABackupKeepsTheLastStateOfALostClusterAsLongAsThoseOfTheDays(t *testing.T) {
+func TestBackupKeepsLastStateOfLostClusterForDailyRetention(t *testing.T) {
 	onEach(t, func(t *testing.T, from *Case) {
 		b := inFolder(t)
 		running := b.started(t, from.Server.URL())
@@ -274,7 +274,7 @@ func TestABackupKeepsTheLastStateOfALostClusterAsLongAsThoseOfTheDays(t *testing
 	})
 }
 
-func TestABackupWithADamagedBaseIsReadByEachCommandAndVerifyNamesTheBase(t *testing.T) {
+func TestBackupWithCorruptBaseStaysUsableAndVerifyReportsIt(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	from, b := sourceOf(t, harness.Etched), inFolder(t)

@@ -43,7 +43,7 @@ type backupHistory struct {
 // BACKUP_HISTORIES is the number of histories for each server, and `run --seed` chooses the first seed.
 //
 //test:long
-func TestABackupInARandomHistoryFailsItsStatusOrHasTheHashOfTheCluster(t *testing.T) {
+func TestBackupUnderRandomFaultsMatchesClusterOrReportsFailure(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	count, _ := strconv.ParseUint(os.Getenv("BACKUP_HISTORIES"), 10, 64)

@@ -13,7 +13,7 @@ import (
 )
 
 // One mock stands for all stores, and for all services that give out tokens or the identity of a machine.
-func TestABackupDoesNotReplaceALoginByTheIdentityOfTheMachine(t *testing.T) {
+func TestBackupDoesNotFallBackToInstanceCredentials(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	var wasAsked atomic.Bool

@@ -18,7 +18,7 @@ import (
 // A backup must say what it lacks, and must not call it a loss if data is absent for a known reason.
 
 //test:long
-func TestABackupTellsALargeClusterFromOneThatDiffersInItsLastKey(t *testing.T) {
+func TestBackupDistinguishesLargeClustersDifferingInLastKey(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	b := inFolder(t)
@@ -42,7 +42,7 @@ func TestABackupTellsALargeClusterFromOneThatDiffersInItsLastKey(t *testing.T) {
 	}
 }
 
-func TestABackupWithoutItsNewestTimelineIsNotRestoredFromAnOlderOneUnasked(t *testing.T) {
+func TestBackupDoesNotSilentlyFallBackToOlderTimeline(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	first, b := sourceOf(t, harness.Etched), inFolder(t)
@@ -60,7 +60,7 @@ func TestABackupWithoutItsNewestTimelineIsNotRestoredFromAnOlderOneUnasked(t *te
 	b.must(t, "verify")
 }
 
-func TestABackupFailsVerifyAllForLostRevisionsButNotForPrunedOrSkippedOnes(t *testing.T) {
+func TestVerifyAllFailsForLostButNotPrunedOrSkippedRevisions(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	from, b := sourceOf(t, harness.Etched), inFolder(t)
@@ -94,7 +94,7 @@ func (b backups) failsVerifyAll(t *testing.T, words string) {
 	require.Contains(t, string(said), words)
 }
 
-func TestABackupFailsVerifyAllForALossBesideSkippedRevisionsUntilItIsPruned(t *testing.T) {
+func TestVerifyAllFailsForLossNextToSkippedRevisionsUntilPruned(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	from, b := sourceOf(t, harness.Etched), inFolder(t)
@@ -114,7 +114,7 @@ func TestABackupFailsVerifyAllForALossBesideSkippedRevisionsUntilItIsPruned(t *t
 	b.must(t, "verify", "--all")
 }
 
-func TestABackupFailsVerifyAllWithoutATimelineBetweenTwoOthers(t *testing.T) {
+func TestVerifyAllFailsForMissingMiddleTimeline(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	b := inFolder(t)
@@ -130,7 +130,7 @@ func TestABackupFailsVerifyAllWithoutATimelineBetweenTwoOthers(t *testing.T) {
 	b.must(t, "verify", "--all")
 }
 
-func TestABackupFailsVerifyAllForALostNewestTimelineAlsoAfterItsNextStart(t *testing.T) {
+func TestVerifyAllFailsForLostNewestTimelineAfterRestart(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	b := inFolder(t)
@@ -164,7 +164,7 @@ func (b backups) copied(t *testing.T) backups {
 	return other
 }
 
-func TestABackupNoticesTheLossOfItsLastPiecesItsTimesAndItsOldestTimeline(t *testing.T) {
+func TestBackupDetectsLostPiecesTimestampsAndOldestTimeline(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	from, b := sourceOf(t, harness.Etched), inFolder(t)
@@ -206,7 +206,7 @@ func TestABackupNoticesTheLossOfItsLastPiecesItsTimesAndItsOldestTimeline(t *tes
 	}
 }
 
-func TestABackupStoresTheLastUsersAtItsExitAndSaysWhenItLacksThem(t *testing.T) {
+func TestBackupStoresAuthChangesOnExitAndWarnsIfMissing(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	from, b := sourceOf(t, harness.Etched), inFolder(t)
@@ -240,7 +240,7 @@ func TestABackupStoresTheLastUsersAtItsExitAndSaysWhenItLacksThem(t *testing.T) 
 	}
 }
 
-func TestABackupHasThePasswordsOfATimeBeforeARebuildWithEqualKeys(t *testing.T) {
+func TestBackupRestoresPasswordsFromBeforeClusterRebuild(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	b := inFolder(t)
@@ -263,7 +263,7 @@ func TestABackupHasThePasswordsOfATimeBeforeARebuildWithEqualKeys(t *testing.T) 
 	require.Equal(t, hashes[0], restoredHash(moments[0]))
 }
 
-func TestABackupThatIsEncryptedSaysWhatStatusCannotCheckWithoutTheKey(t *testing.T) {
+func TestEncryptedBackupStatusListsSkippedChecksWithoutKey(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	b, key := backups{place: filepath.Join("testdata", "backup-age")}, ageKeyFile(t, secretAgeKey)
@@ -273,7 +273,7 @@ func TestABackupThatIsEncryptedSaysWhatStatusCannotCheckWithoutTheKey(t *testing
 }
 
 // The sample was pruned, has skipped a revision, and has lost its second timeline.
-func TestABackupOfTheFirstFormatWithNotesSaysWhatItLacks(t *testing.T) {
+func TestFirstBackupFormatWithNotesReportsGaps(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	b := backups{place: filepath.Join("testdata", "backup-notes")}

@@ -23,7 +23,7 @@ var (
 
 // Only paths, the bucket, the endpoint, the key and the times differ from the page. The transcript of an accident has a
 // test of its own.
-func TestTheCommandsOfTheBackupPageWork(t *testing.T) {
+func TestDocumentedBackupCommandsWork(t *testing.T) {
 	t.Parallel()
 	page, err := os.ReadFile(filepath.Join("..", "..", "docs", "BACKUP.md"))
 	require.NoError(t, err)

@@ -72,7 +72,7 @@ func (b *lockedBucket) list(out io.Writer, prefix string, hasDelimiter bool) {
 }
 
 // The credentials are static, and the only endpoint is this bucket.
-func TestABackupWorksInALockedBucketWithAFolderMarkerAProfileAndItsOwnCa(t *testing.T) {
+func TestBackupWorksInLockedS3BucketWithProfileAndCustomCA(t *testing.T) {
 	onEach(t, func(t *testing.T, from *Case) {
 		ca := harness.NewAuthority(t)
 		own := ca.Sign(t, "bucket", "127.0.0.1")

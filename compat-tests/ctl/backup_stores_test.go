@@ -127,7 +127,7 @@ func withEachFault(t *testing.T, b backups, operations []string, body func(*test
 	}
 }
 
-func TestABackupCommandOutlastsAFaultOfItsStoreOrNamesIt(t *testing.T) {
+func TestBackupCommandSurvivesOrReportsObjectStoreFault(t *testing.T) {
 	_, b := twoBases(t)
 	commands := [][]string{pruneAll, {"restore", "--snapshot-file", "file"}}
 	if triesEachOperation {
@@ -164,7 +164,7 @@ func TestABackupCommandOutlastsAFaultOfItsStoreOrNamesIt(t *testing.T) {
 }
 
 //test:long
-func TestABackupThatRunsOutlastsAFaultOfItsStoreOrNamesIt(t *testing.T) {
+func TestBackupRunSurvivesOrReportsObjectStoreFault(t *testing.T) {
 	if !triesEachOperation {
 		t.Skip("[needs $BACKUP_EACH_OPERATION]")
 	}
@@ -201,7 +201,7 @@ func TestABackupThatRunsOutlastsAFaultOfItsStoreOrNamesIt(t *testing.T) {
 }
 
 // The stall is longer than the 10 s after which a store that is down is reported.
-func TestABackupRepeatsARequestThatItsStoreDoesNotAnswer(t *testing.T) {
+func TestBackupRetriesStalledObjectStoreRequest(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	bucket := newBucket(t, releasedBackup(t))
@@ -209,7 +209,7 @@ func TestABackupRepeatsARequestThatItsStoreDoesNotAnswer(t *testing.T) {
 	bucket.serve(t, "AWS_TIMEOUT=11s").must(t, "verify")
 }
 
-func TestABackupLosesNothingByAFailedSystemCallOfItsStore(t *testing.T) {
+func TestBackupPruneLosesNothingOnFailedSyscall(t *testing.T) {
 	strace, err := exec.LookPath("strace")
 	if err != nil {
 		t.Skip("[needs strace]")
@@ -237,7 +237,7 @@ func TestABackupLosesNothingByAFailedSystemCallOfItsStore(t *testing.T) {
 	}
 }
 
-func TestABackupReadsAllPagesOfItsStoreOrSaysWhyNot(t *testing.T) {
+func TestBackupPaginatesListingsOrReportsError(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	b := backups{place: filepath.Join("testdata", "backup-notes")}.copied(t)
@@ -261,7 +261,7 @@ func TestABackupReadsAllPagesOfItsStoreOrSaysWhyNot(t *testing.T) {
 	}
 }
 
-func TestABackupTrustsTheSelfSignedCertificateOfItsStoreOnlyIfItIsNamed(t *testing.T) {
+func TestBackupTrustsSelfSignedStoreCertOnlyIfConfigured(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	bucket := newBucket(t, releasedBackup(t))
@@ -289,7 +289,7 @@ func TestABackupTrustsTheSelfSignedCertificateOfItsStoreOnlyIfItIsNamed(t *testi
 	}
 }
 
-func TestABackupIsVerifiedWhileItsStoreIsPrunedAndItsClusterCompacts(t *testing.T) {
+func TestBackupVerifySurvivesConcurrentPruneAndCompaction(t *testing.T) {
 	from, b := twoBases(t)
 	args := []string{"verify", "--all", "--endpoints", from.Server.URL()}
 	sound := newBucket(t, b)
@@ -333,7 +333,7 @@ func TestABackupIsVerifiedWhileItsStoreIsPrunedAndItsClusterCompacts(t *testing.
 	}
 }
 
-func TestARestoreOfAPrefixBringsBackLeasedKeysWithAnyValue(t *testing.T) {
+func TestPrefixRestoreRestoresLeasedKeysWithAnyValue(t *testing.T) {
 	onEach(t, func(t *testing.T, from *Case) {
 		b, lease := inFolder(t), from.Grant(0xa1, 600)
 		for key, value := range map[string]string{"/services/web/one:80": "", "/services/id": strings.Repeat("\xfe", 16), "/job/a1": "", "/locks/a": ""} {

@@ -42,7 +42,7 @@ func documentedFindings(t *testing.T, root string) map[string]string {
 	return all
 }
 
-func TestEachConditionHasARuleAndASectionOfTheManual(t *testing.T) {
+func TestEveryConditionHasRuleAndManualSection(t *testing.T) {
 	t.Parallel()
 	defined, documented := definedConditions(t), documentedFindings(t, repositoryRoot)
 	assert.Len(t, documented, len(defined))
@@ -78,7 +78,7 @@ func warningsAndAlerts(t *testing.T) nameSet {
 	return all
 }
 
-func TestEachWarningAndAlertHasAConditionOrAReasonForNone(t *testing.T) {
+func TestEveryWarningAndAlertMapsToConditionOrIsExempt(t *testing.T) {
 	t.Parallel()
 	defined, unlisted := definedConditions(t), warningsAndAlerts(t)
 	for _, group := range strings.Split(strings.TrimSpace(fileText(t, conditionMap)), "\n\n")[1:] {

@@ -85,7 +85,7 @@ func storedLeases(t *testing.T, data string) map[int64]int64 {
 	return ttls
 }
 
-func TestACopyRevivesNoLeaseThatWasRevokedDuringItsLastSteps(t *testing.T) {
+func TestLiveCopyDoesNotReviveLeasesRevokedAtTheEnd(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	const kept, shortLived, revokedAfterItsTTLWasRead, revokedAfterTheLastChange, grantedLate = 1, 2, 3, 4, 5

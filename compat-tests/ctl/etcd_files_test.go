@@ -36,7 +36,7 @@ func sameAsEtcdutl(t *testing.T, file string, command ...string) {
 	require.True(t, strings.HasSuffix(wantError, gotError), "%v: etcdutl says %s, and etchedutl %s", command, wantError, gotError)
 }
 
-func TestSnapshotsAndDatabasesOfEtcdAreReadAsByEtcdutl(t *testing.T) {
+func TestEtcdSnapshotsAndDatabasesAreReadLikeEtcdutl(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd34, etcd35, harness.Etcd, harness.Etched}, func(t *testing.T, kind harness.Kind) {
 		from, snapshot := withFreePages(t, kind), filepath.Join(t.TempDir(), "snapshot")
 		from.Must("snapshot", "save", snapshot)
@@ -64,7 +64,7 @@ func TestSnapshotsAndDatabasesOfEtcdAreReadAsByEtcdutl(t *testing.T) {
 	})
 }
 
-func TestADirectoryOfEtcdIsDefragmentedOnlyWhileEtcdIsStopped(t *testing.T) {
+func TestDefragOfEtcdDataDirRequiresStoppedEtcd(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd34, etcd35, harness.Etcd}, func(t *testing.T, kind harness.Kind) {
 		from := withFreePages(t, kind)
 		data := from.Server.DataDir

@@ -54,7 +54,7 @@ func allHelp(t *testing.T, kind harness.Kind) string {
 		helpTree(t, server, "grpc-proxy") + helpTree(t, server+"utl")
 }
 
-func TestNoHelpTextOfAFlagCommandOrMetricIsCopiedFromEtcd(t *testing.T) {
+func TestHelpTextsAreNotCopiedFromEtcd(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	etcdctl, _, _ := execute(t, "etcdctl", "options")

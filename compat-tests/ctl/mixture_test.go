@@ -50,7 +50,7 @@ func (c *Case) raiseNoSpace() {
 
 var deleteAll = &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
 
-func TestWhatEtchedRefusesIsNotAppliedByAnOlderMember(t *testing.T) {
+func TestRequestRejectedByEtchedIsNotAppliedByOlderMember(t *testing.T) {
 	eachRelease(t, older, func(t *testing.T, kind harness.Kind) {
 		members, own, old := mixture(t, kind)
 		never := []*pb.Compare{{Key: []byte("hers"), Result: pb.Compare_LESS}}
@@ -97,7 +97,7 @@ func TestWhatEtchedRefusesIsNotAppliedByAnOlderMember(t *testing.T) {
 	})
 }
 
-func TestEtchedRaisesTheAlarmWhenEtcd35AppliesARequestWithoutPermission(t *testing.T) {
+func TestCorruptAlarmIsRaisedWhenEtcd35SkipsPermissionCheck(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
 		_, own, old := mixture(t, kind)
 		own.raiseNoSpace()
@@ -109,7 +109,7 @@ func TestEtchedRaisesTheAlarmWhenEtcd35AppliesARequestWithoutPermission(t *testi
 	})
 }
 
-func TestEtchedLogsAnErrorWhenEtcd35ChangesUsersWithoutPermission(t *testing.T) {
+func TestErrorIsLoggedWhenEtcd35ChangesUsersWithoutPermission(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
 		_, own, old := mixture(t, kind)
 		old.raiseNoSpace()
@@ -123,7 +123,7 @@ func TestEtchedLogsAnErrorWhenEtcd35ChangesUsersWithoutPermission(t *testing.T) 
 }
 
 // Some protobuf libraries send fields that are empty. etcd never has those in its log.
-func TestAnEmptyRangeEndThatIsSentDeletesOneKeyAtAnOlderMemberToo(t *testing.T) {
+func TestExplicitEmptyRangeEndDeletesOneKeyOnOlderMember(t *testing.T) {
 	eachRelease(t, older, func(t *testing.T, kind harness.Kind) {
 		members, own, _ := mixture(t, kind)
 		deletion := &pb.DeleteRangeRequest{Key: []byte("hers")}
@@ -141,7 +141,7 @@ func TestAnEmptyRangeEndThatIsSentDeletesOneKeyAtAnOlderMemberToo(t *testing.T) 
 	})
 }
 
-func TestAWriteOfTheV2APIStopsNeitherEtchedNorItsWayBack(t *testing.T) {
+func TestV2WriteStopsNeitherEtchedNorRollback(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
 		cluster := harness.PrepareCluster(t, []harness.Kind{kind, harness.Etched}, "--election-timeout=4000")
 		old, own := cluster.Members[0], cluster.Members[1]
@@ -169,7 +169,7 @@ func TestAWriteOfTheV2APIStopsNeitherEtchedNorItsWayBack(t *testing.T) {
 	})
 }
 
-func TestAtClusterVersion35ThereIsOneLearnerAndNoDowngrade(t *testing.T) {
+func TestClusterVersion35AllowsOneLearnerAndNoDowngrade(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
 		from := sourceOf(t, kind)
 		awaitClusterVersion(t, []*harness.Server{from.Server}, kind)
@@ -183,7 +183,7 @@ func TestAtClusterVersion35ThereIsOneLearnerAndNoDowngrade(t *testing.T) {
 	})
 }
 
-func TestAConversionIsRefusedBesideAReleaseThatIsNotSafe(t *testing.T) {
+func TestConversionIsRejectedWithUnsafeEtcdPeer(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
 		// The other member only tells its release.
 		var release atomic.Value
@@ -232,7 +232,7 @@ func TestAConversionIsRefusedBesideAReleaseThatIsNotSafe(t *testing.T) {
 	})
 }
 
-func TestAJoinIsRefusedBesideAReleaseThatIsNotSafe(t *testing.T) {
+func TestJoinIsRejectedWithUnsafeEtcdPeer(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
 		cluster := harness.StartCluster(t, []harness.Kind{kind})
 		awaitClusterVersion(t, cluster.Members, kind)
@@ -244,7 +244,7 @@ func TestAJoinIsRefusedBesideAReleaseThatIsNotSafe(t *testing.T) {
 	})
 }
 
-func TestAConversionInPlaceCanBeRepeatedAfterEachOfItsSteps(t *testing.T) {
+func TestInPlaceConversionResumesAfterAnyStep(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd36}, func(t *testing.T, kind harness.Kind) {
 		own := etched(t)
 		own.Put("a", "1")

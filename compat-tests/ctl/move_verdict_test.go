@@ -13,7 +13,7 @@ import (
 	"etched.local/compat-tests/support/harness"
 )
 
-func TestTheRehearsalAndTheCheckAdviseOnlyAStartThatWorks(t *testing.T) {
+func TestMigrateRehearseAndCheckPassOnlyIfStartWorks(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd3516}, func(t *testing.T, kind harness.Kind) {
 		// The check waits longer for a response if the election timeout is longer.
 		const patient = "--election-timeout=5000"

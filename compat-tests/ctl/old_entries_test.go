@@ -11,7 +11,7 @@ import (
 	"etched.local/compat-tests/support/harness"
 )
 
-func TestANewMemberGetsTheUsersThatEtcd34HasLeftInTheLog(t *testing.T) {
+func TestNewMemberAppliesEtcd34UserEntriesFromLog(t *testing.T) {
 	needs(t, etcd35)
 	eachRelease(t, []harness.Kind{etcd34}, func(t *testing.T, kind harness.Kind) {
 		cluster := harness.StartCluster(t, []harness.Kind{kind}, "--bcrypt-cost=4")

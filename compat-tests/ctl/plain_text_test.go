@@ -22,7 +22,7 @@ func requirePlain(t *testing.T, output string) {
 	require.NotRegexp(t, "[\x1b\u009b\r\u202e]|\nforged", output)
 }
 
-func TestNamesFromADirectoryStayPlainText(t *testing.T) {
+func TestToolOutputEscapesNamesFromDataDir(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	from, snapshot := source(t, "--name", oddName, "--initial-cluster", oddName+"="+harness.AdvertisedPeer), filepath.Join(t.TempDir(), "snapshot")
@@ -57,7 +57,7 @@ func TestNamesFromADirectoryStayPlainText(t *testing.T) {
 	fails("migrate", "--rehearse", snapshot, "--data-dir", from.Server.DataDir)
 }
 
-func TestKeysAndValuesFromABackupStayPlainText(t *testing.T) {
+func TestBackupOutputEscapesKeysAndValues(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	from, backup := source(t), inFolder(t)

@@ -37,7 +37,7 @@ func rehearsed(t *testing.T, want int, snapshot, data string, more ...string) st
 	return stdout
 }
 
-func TestARehearsalFindsTheResultOfEachReleaseEqualAndChangesNothing(t *testing.T) {
+func TestRehearsalMatchesEveryReleaseAndChangesNothing(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd34, etcd35, etcd36, harness.Etcd}, func(t *testing.T, kind harness.Kind) {
 		snapshot, data := rehearsalInputs(t, kind)
 		before := sums(t, data)
@@ -56,7 +56,7 @@ func TestARehearsalFindsTheResultOfEachReleaseEqualAndChangesNothing(t *testing.
 	})
 }
 
-func TestARehearsalTakesACopyOfARunningMemberWithASnapshotAsItsDatabase(t *testing.T) {
+func TestRehearsalAcceptsLiveCopyWithSnapshotAsDatabase(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd35, etcd36, harness.Etcd}, func(t *testing.T, kind harness.Kind) {
 		from, first, second := sourceOf(t, kind), filepath.Join(t.TempDir(), "first"), filepath.Join(t.TempDir(), "second")
 		from.Put("a", "1")
@@ -70,7 +70,7 @@ func TestARehearsalTakesACopyOfARunningMemberWithASnapshotAsItsDatabase(t *testi
 	})
 }
 
-func TestARehearsalNamesWhatDiffersOrIsMissingOrWouldBeRefused(t *testing.T) {
+func TestRehearsalReportsDifferencesMissingDataAndBadSettings(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	snapshot, sound := rehearsalInputs(t, harness.Etcd)

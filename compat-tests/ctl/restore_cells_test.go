@@ -56,7 +56,7 @@ func (c restoreCell) isPossible() bool {
 		return c["tool"] == "cp" && c["from"] == c["to"] && !c.has("bump") && !isLost
 	}
 	if c.isRedb() {
-		// See TestTheToolsOfEtcdRefuseARedbFileWithoutChangingIt.
+		// See TestEtcdToolsRejectRedbFileWithoutModifyingIt.
 		return c["tool"] == "etchedutl"
 	}
 	lacksFlag := c["tool"] == "etcdctl-3.4" && c.has("bump")

@@ -28,7 +28,7 @@ const (
 	turnLength = 2 * time.Second
 )
 
-func TestTheRestoreMatrix(t *testing.T) {
+func TestRestoreMatrix(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	cells, pairs := pairwiseCells(harness.Seed(t))
@@ -41,7 +41,7 @@ func TestTheRestoreMatrix(t *testing.T) {
 // Old and restored members can mistake each other only if many values coincide, which pairs do not guarantee.
 //
 //test:long
-func TestRestoresBesideOldMembersWithTheSameIDs(t *testing.T) {
+func TestRestoreWhileOldMembersWithSameIDsRun(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	for _, source := range []string{"etcd", "etched"} {
@@ -56,7 +56,7 @@ func TestRestoresBesideOldMembersWithTheSameIDs(t *testing.T) {
 }
 
 // The tool leaves the term and the members of the old cluster in the database.
-func TestEtcdctl34RestoresTheSnapshotOfANewerServer(t *testing.T) {
+func TestEtcdctl34RestoresSnapshotOfNewerServer(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	for _, cell := range []restoreCell{
@@ -73,7 +73,7 @@ func TestEtcdctl34RestoresTheSnapshotOfANewerServer(t *testing.T) {
 	}
 }
 
-func TestTheToolsOfEtcdRefuseARedbFileWithoutChangingIt(t *testing.T) {
+func TestEtcdToolsRejectRedbFileWithoutModifyingIt(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	r := backUpCell(t, restoreCell{"source": "etched", "input": "db", "from": "1", "to": "1"})

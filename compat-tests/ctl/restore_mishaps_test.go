@@ -65,7 +65,7 @@ func (m *restoreMachine) mustExit(t *testing.T, code int, text string) {
 	require.Contains(t, m.log.String(), text)
 }
 
-func TestARunningServerLeavesRestoredDataUnchanged(t *testing.T) {
+func TestRunningServerLeavesRestoredDataUnchanged(t *testing.T) {
 	t.Parallel()
 	for name, patterns := range map[string][]string{
 		"the data directory": {"data"},
@@ -106,7 +106,7 @@ func TestARunningServerLeavesRestoredDataUnchanged(t *testing.T) {
 }
 
 //test:long
-func TestAServerWhoseDataWasReplacedExits(t *testing.T) {
+func TestServerExitsWhenItsDataIsReplaced(t *testing.T) {
 	t.Parallel()
 	for name, megabytes := range map[string]int{"when idle": 0, "at the end of a segment": 70} {
 		t.Run(name, func(t *testing.T) {
@@ -126,7 +126,7 @@ func TestAServerWhoseDataWasReplacedExits(t *testing.T) {
 	}
 }
 
-func TestAMemberThatWaitsForARepairLeavesRestoredDataUnchanged(t *testing.T) {
+func TestMemberAwaitingRepairLeavesRestoredDataUnchanged(t *testing.T) {
 	r, staged := stagedRestore(t, "3")
 	m := r.old[0]
 	require.NoError(t, os.Truncate(m.root+"/data/member/snap/db", 1000))
@@ -140,7 +140,7 @@ func TestAMemberThatWaitsForARepairLeavesRestoredDataUnchanged(t *testing.T) {
 	m.mustExit(t, 1, m.root+"/data/member was ")
 }
 
-func TestAMemberDoesNotRestartWithinItsProcessOnRestoredData(t *testing.T) {
+func TestInProcessRestartRefusesReplacedData(t *testing.T) {
 	r, staged := stagedRestore(t, "3")
 	r.startOld()
 	m := r.old[0]
@@ -158,7 +158,7 @@ func TestAMemberDoesNotRestartWithinItsProcessOnRestoredData(t *testing.T) {
 	require.Equal(t, r.saved, m.mustServe(t))
 }
 
-func TestAConversionInPlaceLeavesRestoredDataUnchanged(t *testing.T) {
+func TestInPlaceConversionLeavesRestoredDataUnchanged(t *testing.T) {
 	t.Parallel()
 	for _, replaced := range []string{"data", "data/member", "data/member/snap/db"} {
 		for _, hasLink := range []bool{false, true} {
@@ -197,7 +197,7 @@ func TestAConversionInPlaceLeavesRestoredDataUnchanged(t *testing.T) {
 	}
 }
 
-func TestARestoredMemberWhoseIDTheOldClusterHasRemovedKeepsItsData(t *testing.T) {
+func TestRestoredMemberRemovedFromOldClusterKeepsItsData(t *testing.T) {
 	r, staged := stagedRestore(t, "3", "removed")
 	r.startOld()
 	m := r.old[0]
@@ -224,7 +224,7 @@ func TestARestoredMemberWhoseIDTheOldClusterHasRemovedKeepsItsData(t *testing.T)
 }
 
 // Such a snapshot has the revision at which the old cluster began.
-func TestAMemberRestoredFromAnEmptySnapshotKeepsItsDataBesideTheOldCluster(t *testing.T) {
+func TestMemberRestoredFromEmptySnapshotKeepsDataDespiteOldCluster(t *testing.T) {
 	r, staged := stagedRestore(t, "3", "empty")
 	require.EqualValues(t, 1, r.saved.Data.Revision)
 	r.startOld()
@@ -247,7 +247,7 @@ func TestAMemberRestoredFromAnEmptySnapshotKeepsItsDataBesideTheOldCluster(t *te
 	}
 }
 
-func TestAMemberThatTheRestoredClusterHasRemovedExitsWithoutAnError(t *testing.T) {
+func TestMemberRemovedFromRestoredClusterExitsCleanly(t *testing.T) {
 	t.Parallel()
 	for name, row := range map[string]struct {
 		started        int
@@ -276,7 +276,7 @@ func TestAMemberThatTheRestoredClusterHasRemovedExitsWithoutAnError(t *testing.T
 	}
 }
 
-func TestTheWALOfEtcdctl34IsRefusedWithAnotherDatabase(t *testing.T) {
+func TestEtcdctl34WALWithMismatchedDatabaseIsRejected(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	const database = "/data/member/snap/db"
@@ -299,7 +299,7 @@ func TestTheWALOfEtcdctl34IsRefusedWithAnotherDatabase(t *testing.T) {
 	}
 }
 
-func TestAWipedSingleServerNamesItsMissingDataAndCreatesNone(t *testing.T) {
+func TestWipedSingleServerReportsMissingDataAndCreatesNone(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	for _, gates := range []string{"AutoJoin=false", "AutoJoin=true"} {
@@ -310,7 +310,7 @@ func TestAWipedSingleServerNamesItsMissingDataAndCreatesNone(t *testing.T) {
 	}
 }
 
-func TestOfflineToolsKeepTheOwnerAndModeOfWhatTheyReplace(t *testing.T) {
+func TestOfflineToolsPreserveOwnerAndMode(t *testing.T) {
 	harness.Needs(t, "root")
 	r, _ := stagedRestore(t, "1")
 	data := r.old[0].root + "/data"

@@ -87,7 +87,7 @@ func newDebianMachine(t *testing.T) debianMachine {
 	return m
 }
 
-func TestDebiansEtcdMovesToTheServiceAndBackAsPrinted(t *testing.T) {
+func TestDocumentedDebianMigrationAndRollbackWork(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd34, etcd35}, func(t *testing.T, kind harness.Kind) {
 		m := newDebianMachine(t)
 		old := m.start(kind, "etcd/default")
@@ -118,7 +118,7 @@ func TestDebiansEtcdMovesToTheServiceAndBackAsPrinted(t *testing.T) {
 	})
 }
 
-func TestTheMoveThatTheUnitAdvisesKeepsEtcdFromStartingEmpty(t *testing.T) {
+func TestUnitMigrationAdviceKeepsEtcdFromStartingEmpty(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	m := newDebianMachine(t)
@@ -136,7 +136,7 @@ func TestTheMoveThatTheUnitAdvisesKeepsEtcdFromStartingEmpty(t *testing.T) {
 	m.must(unitCheck(t), old.Server)
 }
 
-func TestCommandsNameTheDataDirectoryThatIsOneLevelAway(t *testing.T) {
+func TestCommandsSuggestParentOrChildDataDir(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	m := newDebianMachine(t)

@@ -56,7 +56,7 @@ func restoredDirectory(t *testing.T, env string) string {
 	return data
 }
 
-func TestAStoreIsRestoredAndDefragmentedOnAnSMBShare(t *testing.T) {
+func TestRestoreAndDefragWorkOnSMBShare(t *testing.T) {
 	share := smbShare(t)
 	data := restoredDirectory(t, share)
 	etchedutlOnShare(t, share, "defrag", "--data-dir", data)
@@ -70,7 +70,7 @@ func TestAStoreIsRestoredAndDefragmentedOnAnSMBShare(t *testing.T) {
 	requireKey(t, server, "a")
 }
 
-func TestADirectoryIsCopiedAndConvertedBothWaysOnAnSMBShare(t *testing.T) {
+func TestCopyAndConversionWorkOnSMBShare(t *testing.T) {
 	share := smbShare(t)
 	source := sourceOf(t, harness.Etcd)
 	source.Put("a", "1")
@@ -95,7 +95,7 @@ func TestADirectoryIsCopiedAndConvertedBothWaysOnAnSMBShare(t *testing.T) {
 	requireKey(t, harness.Start(t, harness.Etched, "--data-dir", copied), "a")
 }
 
-func TestAMemberOnAnSMBShareInstallsASnapshot(t *testing.T) {
+func TestMemberOnSMBShareInstallsSnapshot(t *testing.T) {
 	share := smbShare(t)
 	kinds := []harness.Kind{harness.Etcd, harness.Etcd, harness.Etched}
 	members := harness.StartCluster(t, kinds, harness.StableLeader, "--snapshot-count=10", "--snapshot-catchup-entries=1").Members
@@ -115,7 +115,7 @@ func TestAMemberOnAnSMBShareInstallsASnapshot(t *testing.T) {
 	})
 }
 
-func TestTheStoreSurvivesAFaultAtEachStepOfItsReplacement(t *testing.T) {
+func TestStoreSurvivesFaultAtEachReplacementStep(t *testing.T) {
 	share := smbShare(t)
 	data := restoredDirectory(t, share)
 	server := harness.StartIn(t, harness.Etched, []string{share}, "--data-dir", data)

@@ -54,7 +54,7 @@ func commonMemberList(t *testing.T, members []*harness.Server) (list string) {
 	return list
 }
 
-func TestAClusterWithStaleRowsKeepsItsMembersOnTheWayInAndBack(t *testing.T) {
+func TestStaleMemberRowsDoNotAffectMigrationOrRollback(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd3516}, func(t *testing.T, kind harness.Kind) {
 		members := staleCluster(t, "--snapshot-count=3").Members
 		want := commonMemberList(t, members)
@@ -81,7 +81,7 @@ func TestAClusterWithStaleRowsKeepsItsMembersOnTheWayInAndBack(t *testing.T) {
 	})
 }
 
-func TestASnapshotWithStaleRowsGivesANewMemberTheMembersOfItsLeader(t *testing.T) {
+func TestSnapshotWithStaleMemberRowsYieldsLeaderMembership(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd3516}, func(t *testing.T, _ harness.Kind) {
 		cluster := staleCluster(t, "--snapshot-count=3")
 		// After a restart, etcd has no entries before its last snapshot.
@@ -97,7 +97,7 @@ func TestASnapshotWithStaleRowsGivesANewMemberTheMembersOfItsLeader(t *testing.T
 }
 
 // After the update, that release lists the learner as a voter, and so accepts a second one.
-func TestALearnerWhosePeerURLsHaveChangedGetsNoVoteByTheConversion(t *testing.T) {
+func TestConversionDoesNotPromoteLearnerWithUpdatedPeerURLs(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd3516}, func(t *testing.T, kind harness.Kind) {
 		for _, count := range []string{"1", "1000"} {
 			from := sourceOf(t, kind, "--snapshot-count="+count, "--strict-reconfig-check=false")
@@ -115,7 +115,7 @@ func TestALearnerWhosePeerURLsHaveChangedGetsNoVoteByTheConversion(t *testing.T)
 }
 
 // The removal of the other member has the index and the term of a write that was never committed.
-func TestEntriesThatAForcedNewClusterHasReplacedDoNotCount(t *testing.T) {
+func TestEntriesOverwrittenByForceNewClusterAreIgnored(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd3516}, func(t *testing.T, kind harness.Kind) {
 		from, snapshot := sourceOf(t, kind, "--election-timeout=5000"), filepath.Join(t.TempDir(), "snapshot")
 		from.Put("a", "1")

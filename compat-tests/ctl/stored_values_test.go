@@ -19,7 +19,7 @@ import (
 
 // Unusual values that etcd stores. None of them may prevent a start of etched.
 
-func TestAPeerPortThatCannotBeDialedIsRefused(t *testing.T) {
+func TestOutOfRangePeerPortIsRejected(t *testing.T) {
 	harness.NeedsEtched(t)
 	t.Parallel()
 	c := sourceOf(t, harness.Etched)
@@ -63,7 +63,7 @@ func storeUnusualRows(c *Case) {
 	}
 }
 
-func TestUnusualValuesThatEtcdHasStoredPreventNoStart(t *testing.T) {
+func TestServerStartsWithUnusualValuesStoredByEtcd(t *testing.T) {
 	harness.NeedsEtched(t)
 	t.Parallel()
 	const learners = "--max-learners=9"
@@ -90,7 +90,7 @@ func TestUnusualValuesThatEtcdHasStoredPreventNoStart(t *testing.T) {
 	requireKey(t, server, "a")
 }
 
-func TestARoleOfAnOlderEtcdWhoseNameIsNotUTF8KeepsItsPermissions(t *testing.T) {
+func TestNonUTF8RoleFromOlderEtcdKeepsPermissions(t *testing.T) {
 	harness.NeedsEtched(t)
 	needs(t, older[0])
 	t.Parallel()

@@ -134,7 +134,7 @@ func findsOtherCommand(etcd, _ lineOutcome) bool {
 	return strings.Contains(etcd.output, "Available Commands:") || strings.Contains(etcd.output, "unknown command")
 }
 
-func TestGeneratedCommandLinesHaveTheEffectsOfEtcdutl(t *testing.T) {
+func TestGeneratedCommandLinesBehaveLikeEtcdutl(t *testing.T) {
 	t.Parallel()
 	// `s` is also short for a command, and `status` is one of etchedutl.
 	directories := []string{"out", "s", "snapshot", "restore", "status", "a=b", "-x", "--", "a b"}

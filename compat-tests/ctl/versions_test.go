@@ -165,7 +165,7 @@ func becomeEtched(t *testing.T, members []*harness.Server) {
 	harness.RestartAll(t, members)
 }
 
-func TestAClusterWithAHeldVersionMovesToEtchedAndBackMemberByMember(t *testing.T) {
+func TestRollingMigrationAndRollbackWorkWithHeldVersion(t *testing.T) {
 	eachRelease(t, older, func(t *testing.T, kind harness.Kind) {
 		members := oldCluster(t, kind, "--experimental-initial-corrupt-check=true")
 		// One member holds the version for all, although it does not lead.
@@ -226,7 +226,7 @@ func TestEtcd35AndEtchedSendEachOtherSnapshots(t *testing.T) {
 	})
 }
 
-func TestAClusterWithoutAHeldVersionGoesBackWithAllMembersStopped(t *testing.T) {
+func TestRollbackWithoutHeldVersionWorksWithAllMembersStopped(t *testing.T) {
 	eachRelease(t, older, func(t *testing.T, kind harness.Kind) {
 		members := oldCluster(t, kind)
 		becomeEtched(t, members)
@@ -253,7 +253,7 @@ func TestAClusterWithoutAHeldVersionGoesBackWithAllMembersStopped(t *testing.T) 
 	})
 }
 
-func TestAClusterOfEtcd34MovesOnlyWithAllMembersStopped(t *testing.T) {
+func TestEtcd34MigrationRequiresAllMembersStopped(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd34}, func(t *testing.T, kind harness.Kind) {
 		members := oldCluster(t, kind, "--logger=capnslog", "--enable-v2=false")
 		want, first := holdings(t, members[0]), members[0]
@@ -276,7 +276,7 @@ func TestAClusterOfEtcd34MovesOnlyWithAllMembersStopped(t *testing.T) {
 	})
 }
 
-func TestMembersAndLeasesThatTheIndexOfEtcd34DoesNotCountAreKept(t *testing.T) {
+func TestMigrationKeepsMembersAndLeasesBeyondEtcd34ConsistentIndex(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd34}, func(t *testing.T, kind harness.Kind) {
 		for keys := range 2 {
 			from := sourceOf(t, kind)
@@ -294,7 +294,7 @@ func TestMembersAndLeasesThatTheIndexOfEtcd34DoesNotCountAreKept(t *testing.T) {
 	})
 }
 
-func TestAnOlderEtcdIsCopiedAndGetsItsDataBackFromASnapshotAndFromABackup(t *testing.T) {
+func TestOlderEtcdDataRoundTripsViaCopySnapshotAndBackup(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd34, etcd35, etcd36}, func(t *testing.T, kind harness.Kind) {
 		from, folder := securedSource(t, kind), t.TempDir()
 		populate(from)
@@ -322,7 +322,7 @@ func TestAnOlderEtcdIsCopiedAndGetsItsDataBackFromASnapshotAndFromABackup(t *tes
 	})
 }
 
-func TestKeysOfTheV2APIAreLeftBehindOnlyWithConsent(t *testing.T) {
+func TestV2KeysAreDroppedOnlyWithConsent(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd34, etcd35}, func(t *testing.T, kind harness.Kind) {
 		// The key is in the log, or in a file of a snapshot.
 		for _, count := range []string{"1000", "2"} {
@@ -356,7 +356,7 @@ func TestKeysOfTheV2APIAreLeftBehindOnlyWithConsent(t *testing.T) {
 	})
 }
 
-func TestAnOldVariableForLockedMemoryDoesNotPreventTheStart(t *testing.T) {
+func TestObsoleteMlockVariableDoesNotPreventStart(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	harness.Needs(t, "namespaces")
@@ -369,7 +369,7 @@ func TestAnOldVariableForLockedMemoryDoesNotPreventTheStart(t *testing.T) {
 }
 
 // Bitnami's chart has JWT by default, and ours has simple tokens.
-func TestALoginAtAMemberWithJWTMakesNoSimpleToken(t *testing.T) {
+func TestLoginAtJWTMemberCreatesNoSimpleToken(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
 		key := filepath.Join(t.TempDir(), "key")
 		require.NoError(t, os.WriteFile(key, []byte("a secret"), 0o600))

@@ -42,7 +42,7 @@ func servesKeyA(t *testing.T, kind harness.Kind, data string) {
 	c.Server.Stop(t)
 }
 
-func TestTheWayBackAsRootKeepsTheOwnerAndMountPoints(t *testing.T) {
+func TestRollbackAsRootKeepsOwnerAndMountPoints(t *testing.T) {
 	t.Parallel()
 	harness.Needs(t, "root")
 	data := stoppedEtched(t)
@@ -62,7 +62,7 @@ func TestTheWayBackAsRootKeepsTheOwnerAndMountPoints(t *testing.T) {
 	servesKeyA(t, harness.Etcd, top+"/mounted")
 }
 
-func TestTheWayBackTakesTheRootOfANewVolume(t *testing.T) {
+func TestRollbackAcceptsVolumeRootAsOutDir(t *testing.T) {
 	t.Parallel()
 	out := t.TempDir()
 	require.NoError(t, os.Mkdir(out+"/lost+found", 0o700))
@@ -71,7 +71,7 @@ func TestTheWayBackTakesTheRootOfANewVolume(t *testing.T) {
 	servesKeyA(t, harness.Etcd, out)
 }
 
-func TestTheWayBackInPlaceKeepsLinksAndCanBeRepeated(t *testing.T) {
+func TestInPlaceRollbackKeepsSymlinksAndIsRepeatable(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
 		data := stoppedEtched(t)
 		// These scripts undo the last steps, and so make the states that a killed command leaves.

@@ -43,7 +43,7 @@ func bitnamiVariables() []string {
 const peerAutoTLS = peerTLS + ",auth.peer.useAutoTLS=true"
 
 //test:long
-func TestHelmRefusesAMoveFromBitnamiThatWouldLoseMembersOrSettings(t *testing.T) {
+func TestHelmRejectsMoveFromBitnamiThatLosesMembersOrSettings(t *testing.T) {
 	harness.Needs(t, longMoves)
 	Plain.OnEtched(t, func(c *Case) {
 		refuses := func(want string, values ...string) {
@@ -124,7 +124,7 @@ func (p *pods) startBitnami(number int) {
 }
 
 //test:long
-func TestVolumesOfBitnamiWithEtcd35MoveToTheChartAndBackPodByPod(t *testing.T) {
+func TestBitnamiEtcd35VolumesMigrateAndRollBackPodByPod(t *testing.T) {
 	harness.Needs(t, longMoves, string(etcd35))
 	withPods(t, func(p *pods) {
 		p.apply(fromBitnami, peerAutoTLS, patient, "auth.rbac.rootPassword=secret")
@@ -161,7 +161,7 @@ func TestVolumesOfBitnamiWithEtcd35MoveToTheChartAndBackPodByPod(t *testing.T) {
 // BITNAMI_CHARTS has the paths of Bitnami's charts, with commas. Kubernetes's controllers replace the pods, which do not run.
 //
 //test:long
-func TestAReleaseOfBitnamiKeepsItsClaimsServiceAndPassword(t *testing.T) {
+func TestBitnamiReleaseKeepsClaimsServiceAndPassword(t *testing.T) {
 	harness.Needs(t, "$BITNAMI_CHARTS")
 	t.Parallel()
 	onEach(t, []harness.Kind{harness.Etched}, func(c *Case) {

@@ -29,7 +29,7 @@ var restores = [][]string{
 }
 
 //test:long
-func TestAStoreOfTheChartIsRestoredFromItsBackupAndFromASnapshot(t *testing.T) {
+func TestHelmChartRestoresFromBackupAndSnapshot(t *testing.T) {
 	withPods(t, func(p *pods) {
 		values := []string{patient, "auth.rbac.rootPassword=secret", "backup.enabled=true"}
 		p.apply(values...)
@@ -114,7 +114,7 @@ func (p *pods) expectKeys(wanted ...string) {
 }
 
 //test:long
-func TestHelmStartsMembersOnlyOnACompleteRestoreOrOnTheirOldData(t *testing.T) {
+func TestHelmStartsMembersOnlyOnCompleteRestoreOrOldData(t *testing.T) {
 	Plain.OnEtched(t, func(c *Case) {
 		const reuse = "--reuse-values"
 		c.helmDoes("install")

@@ -46,7 +46,7 @@ func (c *Case) leadElsewhere() (leader *harness.Server) {
 }
 
 // KUBE_KILLS=20 measures both servers, and prints the figures with -v.
-func TestAnApiserverAtAFollowerDoesNotNoticeThatTheLeaderIsKilled(t *testing.T) {
+func TestApiserverOnFollowerSeesNoErrorsWhenLeaderIsKilled(t *testing.T) {
 	measured, kills := kinds, 2
 	if number, err := strconv.Atoi(os.Getenv("KUBE_KILLS")); err == nil {
 		kills = number

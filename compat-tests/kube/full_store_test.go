@@ -13,7 +13,7 @@ import (
 	"etched.local/compat-tests/support/harness"
 )
 
-func TestAStoreThatEventsHaveFilledTakesWritesAgainWhenTheyHaveExpired(t *testing.T) {
+func TestStoreFilledByEventsAcceptsWritesAfterTheyExpire(t *testing.T) {
 	harness.NeedsEtched(t)
 	t.Parallel()
 	options := Options{StoreFlags: []string{"--quota-backend-bytes=8000000", "--feature-gates=CompactNearQuota=true"}}

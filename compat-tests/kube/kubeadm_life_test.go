@@ -50,7 +50,7 @@ func TestKubeadmKeepsEtchedThroughInitJoinUpgradeAndReset(t *testing.T) {
 }
 
 //test:long
-func TestKubeadmUpgradeKeepsTheStoreThatTheDocumentMovesTo(t *testing.T) {
+func TestKubeadmUpgradeKeepsDocumentedStoreMigration(t *testing.T) {
 	withKubeadm(t, func(first *machine) {
 		// kubeadm does not touch a store whose tag is higher than that of its own etcd. This one is lower.
 		lower := func(commands string) string {

@@ -57,7 +57,7 @@ func launchStore(t *testing.T, path, client, peer string) *process {
 	return store
 }
 
-func TestTheRecipeForEnvtestRunsAnApiserverOnEtched(t *testing.T) {
+func TestEnvtestRecipeRunsApiserverOnEtched(t *testing.T) {
 	t.Parallel()
 	path := followRecipe(t, "Kubernetes controllers with envtest", `echo "$TEST_ASSET_ETCD"`)
 	// envtest passes this flag only if the help lists it.
@@ -76,7 +76,7 @@ func TestTheRecipeForEnvtestRunsAnApiserverOnEtched(t *testing.T) {
 	store.Stop(t)
 }
 
-func TestTheRecipeForLaunchersGivesThemEtchedUnderTheNameEtcd(t *testing.T) {
+func TestLauncherRecipeInstallsEtchedAsEtcd(t *testing.T) {
 	t.Parallel()
 	path := followRecipe(t, "Launchers that look for `etcd`", "command -v etcd")
 	require.Regexp(t, `^etcd Version: 3\.\d+\.\d+\n`, string(need(exec.Command(path, "--version").Output())))

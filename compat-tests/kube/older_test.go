@@ -44,11 +44,11 @@ func (c *Case) run(program string, args ...string) string {
 }
 
 //test:long
-func TestAnApiserverGoesOnWhileThreeMembersOfEtcd35MoveToEtchedAndBack(t *testing.T) {
+func TestApiserverSurvivesEtcd35MigrationAndRollback(t *testing.T) {
 	moveInAndBack(t, etcd35, 3)
 }
 
-func TestAnApiserverGoesOnWhileAClusterThatGrewUnderEtcd3516MovesToEtchedAndBack(t *testing.T) {
+func TestApiserverSurvivesGrownEtcd3516ClusterMigrationAndRollback(t *testing.T) {
 	moveInAndBack(t, "etcd-3.5.16", 1)
 }
 
@@ -120,7 +120,7 @@ func (c *Case) expectEqualHashes() {
 }
 
 // `cargo xtask bugs rehearsal` runs this test with a bug in apply.
-func TestARehearsalOfAnApiserversLogOnEtcd35FindsNoDifference(t *testing.T) {
+func TestRehearsalOfApiserverLogOnEtcd35FindsNoDifference(t *testing.T) {
 	if _, looksForBug := os.LookupEnv("KNOWN_BUG"); !looksForBug {
 		harness.Needs(t, longMoves)
 	}

@@ -8,7 +8,7 @@ import (
 )
 
 // A list with resourceVersion=0 shows the revision of the watch cache, and makes the apiserver request no progress.
-func TestAfterAConsistentListTheWatchCacheFollowsWritesToOtherKeys(t *testing.T) {
+func TestWatchCacheTracksUnrelatedWritesAfterConsistentList(t *testing.T) {
 	harness.NeedsEtched(t)
 	Plain.OnEtched(t, func(c *Case) {
 		store := c.StoreClient()

@@ -237,7 +237,7 @@ func requireWithin(t *testing.T, server *Server, limit int) {
 	require.LessOrEqual(t, peak, limit)
 }
 
-func TestAwkwardClientsGetWhatEtcdGivesThem(t *testing.T) {
+func TestAwkwardClientsGetSameResultsAsOnEtcd(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	seed, err := strconv.ParseInt(cmp.Or(os.Getenv("ETCHED_AWKWARD_SEED"), "1"), 10, 64)
@@ -303,7 +303,7 @@ func unread(t *testing.T, conn *grpc.ClientConn, method string, count int) (call
 	return calls
 }
 
-func TestAStalledClientOfTheProxyHoldsNoOtherUp(t *testing.T) {
+func TestStalledProxyClientDoesNotBlockOthers(t *testing.T) {
 	server := limitedServer(t, "64MiB")
 	fillList(t, server)
 	proxy := before(t, server)
@@ -314,7 +314,7 @@ func TestAStalledClientOfTheProxyHoldsNoOtherUp(t *testing.T) {
 	require.Equal(t, list, stalled[0].finish())
 }
 
-func TestRangeStreamsOfOneConnectionCanBeReadOneAfterTheOther(t *testing.T) {
+func TestRangeStreamsOnOneConnectionCanBeReadSequentially(t *testing.T) {
 	server := limitedServer(t, "64MiB")
 	fillList(t, server)
 	conn := narrow(t, server.Client)
@@ -342,7 +342,7 @@ func writesWithoutQuorum(t *testing.T, flags ...string) (*Server, *grpc.ClientCo
 }
 
 // A read that waits for the writes comes after their timeout, which is 105 s here.
-func TestWritesWithoutAQuorumHoldNoLocalReadUp(t *testing.T) {
+func TestWritesWithoutQuorumDoNotBlockLocalReads(t *testing.T) {
 	_, conn, failed := writesWithoutQuorum(t, "--election-timeout=50000")
 	for _, keys := range []int{1, 15} {
 		require.Contains(t, beginCall(t, conn, "KV/Range", firstKeys(keys)).finish(), fmt.Sprint(keys, " keys"))
@@ -352,7 +352,7 @@ func TestWritesWithoutAQuorumHoldNoLocalReadUp(t *testing.T) {
 }
 
 // A write that waits twice fails after a write that is sent at the first timeout.
-func TestWritesWithoutAQuorumFailTogether(t *testing.T) {
+func TestWritesWithoutQuorumTimeOutTogether(t *testing.T) {
 	server, conn, failed := writesWithoutQuorum(t)
 	count := cap(failed)
 	// After this answer, the server has seen all the writes.

@@ -43,7 +43,7 @@ func openConnections(t *testing.T, server *Server, count int) (conns []*grpc.Cli
 	return conns
 }
 
-func TestManyCoresNeedNoMoreMemoryForOneListAtATime(t *testing.T) {
+func TestSequentialListMemoryDoesNotGrowWithCoreCount(t *testing.T) {
 	t.Parallel()
 	peak := map[int]int{}
 	for _, cores := range []int{2, 64} {
@@ -60,7 +60,7 @@ func TestManyCoresNeedNoMoreMemoryForOneListAtATime(t *testing.T) {
 	require.LessOrEqual(t, peak[64], peak[2]*3/2)
 }
 
-func TestManyCoresWakeNoFurtherThreadsForIdleConnectionsAndLeases(t *testing.T) {
+func TestIdleConnectionsAndLeasesWakeNoExtraThreads(t *testing.T) {
 	t.Parallel()
 	server := StartOnCores(t, 64)
 	conns := openConnections(t, server, 40)
@@ -74,7 +74,7 @@ func TestManyCoresWakeNoFurtherThreadsForIdleConnectionsAndLeases(t *testing.T) 
 	})
 }
 
-func TestManyCoresServeAwkwardClientsAsTwoDo(t *testing.T) {
+func TestAwkwardClientsGetSameResultsOnManyCores(t *testing.T) {
 	t.Parallel()
 	results := map[int][]string{}
 	for _, cores := range []int{2, 64} {

@@ -22,7 +22,7 @@ import (
 //go:embed testdata/slow_reads.c
 var slowReadsSource string
 
-func TestWithAColdCacheNobodyWaitsForOneReadAfterAnother(t *testing.T) {
+func TestColdCacheReadsArePrefetched(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	// With this limit, the server's own cache has a fifth of the store.
@@ -101,7 +101,7 @@ func startOnExt4(t *testing.T, usedMebibytes int) (*Server, string) {
 	return server, fmt.Sprintf("/proc/%d/root%s", server.Pid(), volume)
 }
 
-func TestRootWritesUntilTheReservedBlocksAreUsedUp(t *testing.T) {
+func TestRootCanWriteUntilReservedBlocksRunOut(t *testing.T) {
 	server, volume := startOnExt4(t, 1200)
 	var space unix.Statfs_t
 	require.NoError(t, unix.Statfs(volume, &space))
@@ -123,7 +123,7 @@ func TestRootWritesUntilTheReservedBlocksAreUsedUp(t *testing.T) {
 }
 
 // A cloud disk allows 3,000 operations a second, however small they are.
-func TestTheStoreIsWrittenInLongRuns(t *testing.T) {
+func TestStoreWritesAreCoalesced(t *testing.T) {
 	server, volume := startOnExt4(t, 1)
 	// The device stays while this is open.
 	root, err := os.Open(volume)

@@ -36,7 +36,7 @@ func (c heldConn) Read(into []byte) (int, error) {
 	return count, err
 }
 
-func TestADistantClientSendsALargeRequestAtOnceAndAFloodWithinTheMemoryLimit(t *testing.T) {
+func TestHighLatencyClientSendsLargeRequestsUnthrottledWithinMemoryLimit(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	// The time of a request follows the election timeout. On a busy machine, it must not expire.

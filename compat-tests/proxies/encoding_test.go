@@ -29,7 +29,7 @@ func (sizes requestSizes) HandleRPC(_ context.Context, event stats.RPCStats) {
 }
 
 // etcd 3.5 and 3.6 would answer with all later keys, also with those that the user may not read.
-func TestAnEmptyRangeEndDoesNotReachTheServer(t *testing.T) {
+func TestProxyStripsEmptyRangeEnd(t *testing.T) {
 	t.Parallel()
 	sizes := make(requestSizes, 8)
 	server := grpc.NewServer(grpc.StatsHandler(sizes))

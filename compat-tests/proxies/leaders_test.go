@@ -17,7 +17,7 @@ import (
 // The progress response must arrive between two probes.
 //
 //test:timed
-func TestTheProxyLeavesAMemberThatIsCutOff(t *testing.T) {
+func TestProxyFailsOverFromPartitionedMember(t *testing.T) {
 	NeedsEtched(t)
 	each(t, func(t *testing.T, kind Kind) {
 		cluster := PrepareCluster(t, []Kind{kind, kind, kind})
@@ -106,7 +106,7 @@ func TestTheProxyLeavesAMemberThatIsCutOff(t *testing.T) {
 // An unanswered renewal retires the connection that the probes use.
 //
 //test:long
-func TestWatchesLeaveAFrozenMemberWhileLeasesAreRenewed(t *testing.T) {
+func TestProxyMovesWatchesOffFrozenMemberDuringKeepAlives(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, []Kind{Etched, Etched, Etched}).Members

@@ -9,7 +9,7 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-func TestAPausedListHoldsUpNoPhysicalCompactionAndStaysWhole(t *testing.T) {
+func TestPausedListSurvivesAndDoesNotBlockPhysicalCompaction(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []Kind{Etcd, Etched} {
 		// With this limit, etched reads the list in several windows.

@@ -11,7 +11,7 @@ import (
 )
 
 // A fixed buffer costs a distant client many round trips.
-func TestOnlyManySendersWithHTTP1GetFixedReceiveBuffers(t *testing.T) {
+func TestHTTP1ReceiveBuffersAreFixedOnlyWithManySenders(t *testing.T) {
 	if _, err := exec.LookPath("ss"); err != nil {
 		t.Skip("[needs iproute2]")
 	}

@@ -74,7 +74,7 @@ func (m *failing) Watch(stream pb.Watch_WatchServer) error {
 // The progress response must arrive between two probes.
 //
 //test:timed
-func TestAQuietWatchResumesAtItsProgressUnlessThatCanOvertakeEvents(t *testing.T) {
+func TestIdleWatchResumesAtProgressRevisionExceptOnOlderEtcd(t *testing.T) {
 	t.Parallel()
 	for older, start := range map[bool]int64{false: 20, true: 11} {
 		t.Run(fmt.Sprint("older=", older), func(t *testing.T) {
@@ -115,7 +115,7 @@ func (m *listedMembers) MemberList(context.Context, *pb.MemberListRequest) (*pb.
 }
 
 //test:long
-func TestAWatchFailsOverFromAnEndpointThatAutoSyncHasReplaced(t *testing.T) {
+func TestWatchFailsOverFromEndpointReplacedByAutoSync(t *testing.T) {
 	t.Parallel()
 	first, members := &failing{stable: true}, &listedMembers{}
 	var urls []string

@@ -23,7 +23,7 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-func TestSendersOfLargeWritesWaitWithinTheMemoryLimit(t *testing.T) {
+func TestConcurrentLargeWritesStayWithinMemoryLimit(t *testing.T) {
 	NeedsEtched(t)
 	// The time of a request follows the election timeout. On a busy machine, it must not expire.
 	server := StartIn(t, Etched, OnCores(t, 64, "GOMEMLIMIT=128MiB"), "--election-timeout=30000")
@@ -56,7 +56,7 @@ func TestSendersOfLargeWritesWaitWithinTheMemoryLimit(t *testing.T) {
 	requireWithin(t, server, 128)
 }
 
-func TestConnectionsWithHTTP1KeepNoLargeBuffers(t *testing.T) {
+func TestIdleHTTP1ConnectionsKeepNoLargeBuffers(t *testing.T) {
 	server := limitedServer(t, "64MiB")
 	// The server reads what follows the first value, and needs no time to decode it.
 	text := append([]byte(`{"key":"YQ=="}`), bytes.Repeat([]byte(" "), 2<<20)...)
@@ -128,7 +128,7 @@ func patientServer(t *testing.T) *Server {
 	return StartIn(t, Etched, []string{"GOMEMLIMIT=64MiB"}, "--election-timeout=30000")
 }
 
-func TestSendersThatStallHoldNobodyUpAndCanContinue(t *testing.T) {
+func TestStalledUploadsDoNotBlockOthersAndCanResume(t *testing.T) {
 	begin := uploads(t, patientServer(t).Client)
 	stalled := make([]*upload, 10)
 	for n := range stalled {
@@ -141,7 +141,7 @@ func TestSendersThatStallHoldNobodyUpAndCanContinue(t *testing.T) {
 }
 
 // The slow senders have all the memory for large writes, and are just too fast to count as stalled.
-func TestSlowSendersHoldNobodyUp(t *testing.T) {
+func TestSlowUploadsDoNotBlockOthers(t *testing.T) {
 	server, slow := patientServer(t), make([]*upload, 8)
 	for n := range slow {
 		slow[n] = uploads(t, server.Client)()
@@ -164,7 +164,7 @@ func TestSlowSendersHoldNobodyUp(t *testing.T) {
 }
 
 // The proxy needs 600 MB of memory for this test.
-func TestTheProxyRefusesOnlyLargeRequestsWhileTooManyAreIncomplete(t *testing.T) {
+func TestProxyRejectsOnlyLargeRequestsWhileTooManyAreIncomplete(t *testing.T) {
 	Needs(t, "$ETCHED_MUCH_MEMORY")
 	proxy := before(t, patientServer(t))
 	begin, stalled := uploads(t, proxy.Address), make([]*upload, 600)

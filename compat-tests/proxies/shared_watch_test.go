@@ -35,7 +35,7 @@ func putUntilShared(t *testing.T, proxy *Proxy, client *clientv3.Client, key str
 }
 
 // Go's client drops a response that comes between the fragments for another watcher.
-func TestNoSharedEventIsLostBetweenFragments(t *testing.T) {
+func TestSharedWatchLosesNoEventBetweenFragments(t *testing.T) {
 	t.Parallel()
 	const keys = 8
 	proxy := before(t, Start(t, Etched))
@@ -70,7 +70,7 @@ func TestNoSharedEventIsLostBetweenFragments(t *testing.T) {
 	require.Equal(t, written, seen)
 }
 
-func TestASharedWatchEndsForAUserWhoLosesThePermission(t *testing.T) {
+func TestSharedWatchEndsForUserWhoLosesPermission(t *testing.T) {
 	t.Parallel()
 	proxy := before(t, Start(t, Etched, "--bcrypt-cost=4"))
 	must := func(_ any, err error) { require.NoError(t, err) }
@@ -100,7 +100,7 @@ func TestASharedWatchEndsForAUserWhoLosesThePermission(t *testing.T) {
 	}
 }
 
-func TestAQuietWatchResumesAtTheProgressThatItsClientKnows(t *testing.T) {
+func TestIdleWatchResumesAtLastProgressRevision(t *testing.T) {
 	t.Parallel()
 	server := Start(t, Etched)
 	client := connect(t, before(t, server).Address)

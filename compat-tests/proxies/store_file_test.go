@@ -28,7 +28,7 @@ import (
 //go:embed testdata/failed_writeback.c
 var failedWritebackSource string
 
-func TestAFailedWritebackFailsTheCheckpointButARefusedCallDoesNot(t *testing.T) {
+func TestWritebackErrorFailsCheckpointButBlockedSyscallDoesNot(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	library := Preload(t, failedWritebackSource)
@@ -69,7 +69,7 @@ func TestAFailedWritebackFailsTheCheckpointButARefusedCallDoesNot(t *testing.T) 
 	}
 }
 
-func TestGetsWithAColdCacheHoldUpNeitherTheNetworkThreadNorTheReadPool(t *testing.T) {
+func TestColdCacheGetsRunOnBlockingThreads(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	reads, server := filepath.Join(t.TempDir(), "reads"), StartIn(t, Etched, []string{"GOMEMLIMIT=64MiB"})
@@ -103,7 +103,7 @@ func compactPhysically(ctx context.Context, t *testing.T, kv pb.KVClient) error 
 }
 
 // The thread that closes a deleted file last has to free it.
-func TestAPausedListNeverHasTheLastHandleOfAReplacedFile(t *testing.T) {
+func TestPausedListNeverHoldsLastHandleOfReplacedFile(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	server := StartIn(t, Etched, []string{"GOMEMLIMIT=128MiB"})
@@ -154,7 +154,7 @@ func startWithManyKeys(t *testing.T) (*Server, pb.KVClient) {
 	return server, kv
 }
 
-func TestASingleSnapshotOfManyRecordsReadsTheStoreOnce(t *testing.T) {
+func TestSnapshotOfManyRecordsReadsStoreOnce(t *testing.T) {
 	server, _ := startWithManyKeys(t)
 	putNoise(t, server, listKeys, valueBytes)
 	readBytes := func() (bytes int) {
@@ -175,7 +175,7 @@ func TestASingleSnapshotOfManyRecordsReadsTheStoreOnce(t *testing.T) {
 	require.Less(t, readBytes()-before, size*3/2)
 }
 
-func TestAPhysicalCompactionWaitsForAListIfASecondKeyIndexDoesNotFit(t *testing.T) {
+func TestPhysicalCompactionWaitsForListIfIndexCopyDoesNotFit(t *testing.T) {
 	server, kv := startWithManyKeys(t)
 	all, list := putNoise(t, server, listKeys, valueBytes), pausedList(t, server)
 	short, cancel := context.WithTimeout(t.Context(), 3*time.Second)

@@ -25,7 +25,7 @@ func relabelled(t *testing.T, path, label string) string {
 	return copied
 }
 
-func TestTheProxyAndTheToolReadOtherPEMLabelsAndHeaders(t *testing.T) {
+func TestProxyAndEtchedutlAcceptUnusualPEMLabelsAndHeaders(t *testing.T) {
 	EachAlone(t, func(t *testing.T, kind Kind) string {
 		ca := NewAuthority(t)
 		flags := func(pair Pair, certFlag, keyFlag, caFlag string) []string {

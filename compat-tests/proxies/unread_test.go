@@ -56,7 +56,7 @@ func spilledBytes(server *Server) (bytes int64) {
 	return bytes
 }
 
-func TestUnreadWatchesFromThePastStayWithinTheLimitAndGiveTheDiskBack(t *testing.T) {
+func TestUnreadHistoricalWatchesStayWithinMemoryLimitAndFreeDisk(t *testing.T) {
 	server := limitedServer(t, "96MiB")
 	all, conn := putNoise(t, server, 3, 1_000_000), narrow(t, server.Client)
 	var calls []*lazyCall
@@ -82,7 +82,7 @@ func TestUnreadWatchesFromThePastStayWithinTheLimitAndGiveTheDiskBack(t *testing
 	require.Equal(t, all, calls[10].finish())
 }
 
-func TestUnreadWatchesWithGzipStayWithinTheLimit(t *testing.T) {
+func TestUnreadGzipWatchesStayWithinMemoryLimit(t *testing.T) {
 	server := limitedServer(t, "96MiB")
 	conn := narrow(t, server.Client)
 	var calls []*lazyCall
@@ -97,7 +97,7 @@ func TestUnreadWatchesWithGzipStayWithinTheLimit(t *testing.T) {
 	require.Zero(t, spilledBytes(server), "the watches share one event")
 }
 
-func TestAnswersThatWaitForTheirCompressionStayWithinTheLimit(t *testing.T) {
+func TestResponsesAwaitingCompressionStayWithinMemoryLimit(t *testing.T) {
 	server := limitedServer(t, "96MiB")
 	all, conn := putNoise(t, server, 9, 100_000), narrow(t, server.Client)
 	results := make(chan string, 200)
@@ -111,7 +111,7 @@ func TestAnswersThatWaitForTheirCompressionStayWithinTheLimit(t *testing.T) {
 	requireWithin(t, server, 96)
 }
 
-func TestUnreadAnswersAreKeptOnASmallVolume(t *testing.T) {
+func TestUnreadResponsesSpillToSmallVolume(t *testing.T) {
 	NeedsEtched(t)
 	Needs(t, "namespaces")
 	t.Parallel()
@@ -134,7 +134,7 @@ func TestUnreadAnswersAreKeptOnASmallVolume(t *testing.T) {
 }
 
 // The member gets the request before the keys: they were written while it was stopped, and the others are paused.
-func TestALaggingMemberRefusesAWriteWhoseAnswerDoesNotFit(t *testing.T) {
+func TestLaggingMemberRejectsWriteWithOversizedResponse(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	cluster := PrepareCluster(t, []Kind{Etched, Etched, Etched})

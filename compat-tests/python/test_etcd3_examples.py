@@ -67,9 +67,9 @@ def run_examples(server, language):
             pytest.fail(f"{heading}: no {left[0]!r} in\n{output}")
 
 
-def test_the_examples_with_etcdctl_work(server):
+def test_etcdctl_examples_work(server):
     run_examples(server, "sh")
 
 
-def test_the_examples_in_python_work(server):
+def test_python_examples_work(server):
     run_examples(server, "python")

@@ -18,7 +18,7 @@ func comparedAt(revision, mod int64, succeeded bool) operation {
 		Response: response{Revision: revision, Succeeded: succeeded}}
 }
 
-func TestOnlyAKeyOutsideTheModelExplainsARevisionWithoutAnOperation(t *testing.T) {
+func TestRevisionGapIsAllowedOnlyForKeyOutsideModel(t *testing.T) {
 	a, lock := value("a", 2, 2, 1), []promises.Change{{Revision: 3, Key: "/lock/1", Seen: 100}}
 	require.NoError(t, checkBeside(lock, putAt(2, "a"), getAt(2, a), getAt(3, a), putAt(4, "b", a)))
 	require.Error(t, checkBeside([]promises.Change{{Revision: 3, Key: "k0", Seen: 100}}, putAt(2, "a"), putAt(4, "b", a)))
@@ -27,14 +27,14 @@ func TestOnlyAKeyOutsideTheModelExplainsARevisionWithoutAnOperation(t *testing.T
 	require.Error(t, checkBeside(lock, putAt(2, "a"), during(101, 102, getAt(2, a))))
 }
 
-func TestAComparisonAloneMustSeeEarlierWrites(t *testing.T) {
+func TestCompareOnlyTxnMustSeeEarlierWrites(t *testing.T) {
 	require.NoError(t, checkBeside(nil, putAt(2, "a"), comparedAt(2, 2, true)))
 	require.NoError(t, checkBeside(nil, putAt(2, "a"), during(5, 20, comparedAt(1, 2, false))))
 	require.ErrorContains(t, checkBeside(nil, putAt(2, "a"), comparedAt(1, 2, false)), "a Txn is stale")
 	require.ErrorContains(t, checkBeside(nil, putAt(2, "a"), comparedAt(2, 2, false)), "not linearizable")
 }
 
-func TestASerializableTxnMayBeOldButMustFitItsRevision(t *testing.T) {
+func TestSerializableTxnMayBeStaleButMustMatchItsRevision(t *testing.T) {
 	old := comparedAt(1, 2, false)
 	old.Request.Serializable = true
 	require.NoError(t, checkBeside(nil, putAt(2, "a"), old))
@@ -42,7 +42,7 @@ func TestASerializableTxnMayBeOldButMustFitItsRevision(t *testing.T) {
 	require.ErrorContains(t, checkBeside(nil, putAt(2, "a"), old), "but there was")
 }
 
-func TestANestedComparisonSeesTheStateBeforeItsTxn(t *testing.T) {
+func TestNestedCompareSeesStateBeforeTxn(t *testing.T) {
 	nested := func(succeeded bool) operation {
 		return operation{Request: request{Kind: "txn", Then: []request{putAt(2, "a").Request, comparedAt(0, 0, true).Request}},
 			Response: response{Revision: 2, Succeeded: true, Inner: []response{{}, {Succeeded: succeeded}}}}
@@ -52,12 +52,12 @@ func TestANestedComparisonSeesTheStateBeforeItsTxn(t *testing.T) {
 	require.False(t, request{Kind: "txn", Else: []request{nested(true).Request}}.onlyReads())
 }
 
-func TestARightIsGoneForCallsThatBeginAfterItsRevocation(t *testing.T) {
+func TestCallsStartedAfterRevocationMustBeDenied(t *testing.T) {
 	require.NoError(t, validateRights([]attempt{{Call: 1, Revoked: 2, Allowed: true}, {Call: 3, Revoked: 2}}))
 	require.ErrorContains(t, validateRights([]attempt{{Call: 3, Revoked: 2, Allowed: true}}), "revoked right")
 }
 
-func TestTheSeedsOfTheGatePlayEachFaultOfThePool(t *testing.T) {
+func TestCIGateSeedsCoverEveryFault(t *testing.T) {
 	var played []string
 	for seed := range int64(30) {
 		for _, one := range newPlan(seed+1, "").Faults {

@@ -62,12 +62,12 @@ func checkRefusedWrite(t *testing.T, isApplied bool) error {
 	return err
 }
 
-func TestARefusedWriteFailsTheRoundOnlyIfItWasProposed(t *testing.T) {
+func TestRejectedWriteFailsRoundOnlyIfProposed(t *testing.T) {
 	require.ErrorContains(t, checkRefusedWrite(t, true), "applied twice")
 	require.NoError(t, checkRefusedWrite(t, false))
 }
 
-func TestAboutAThirdOfTheRoundsOfTheGateRedirectClients(t *testing.T) {
+func TestOneThirdOfCIGateRoundsRedirectClients(t *testing.T) {
 	count := 0
 	for seed := range int64(30) {
 		if p := newPlan(seed+1, ""); redirects(p.Seed) {

@@ -27,10 +27,10 @@ WORK = ROOT / "target" / "bugs"
 COPY = WORK / "copy"
 # Each simulation, and its test.
 SIMULATIONS = {
-    "membership": "simulated_clusters_outlast_the_loss_of_members",
-    "members": "simulated_members_stay_equal_whatever_breaks",
-    "operator": "simulated_operators_lose_nothing",
-    "api": "simulated_clients_get_what_is_promised",
+    "membership": "simulated_clusters_survive_member_loss",
+    "members": "simulated_members_stay_equal_under_faults",
+    "operator": "simulated_operator_actions_lose_no_data",
+    "api": "simulated_clients_observe_the_api_guarantees",
 }
 # The explicit scenarios that run with the fixed seeds of a simulation, by the start of their names.
 SCENARIOS = {"members": "scenarios::", "membership": "scenarios::"}

@@ -25,7 +25,7 @@ MEMORY_KIB = 4 << 20
 # Processor time after which a long test is ended.
 SECONDS_MAX = 2
 # Each seed of these tests reaches other code, and counts as a test of its own.
-SEEDS = {"api::simulated_operators_lose_nothing": 28}
+SEEDS = {"api::simulated_operator_actions_lose_no_data": 28}
 # Root would not reach the code for files that refuse writes.
 WITH_PERMISSIONS = ["setpriv", "--bounding-set=-dac_override", "--inh-caps=-dac_override"] if os.geteuid() == 0 else []
 

@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn committed_sources_are_what_the_proto_files_give() {
+    fn generated_sources_are_up_to_date() {
         let fresh = tempfile::tempdir().expect("a temporary directory can be created");
         generate(fresh.path()).expect("the proto files compile");
         for directory in DIRECTORIES {
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn rpc_proto_has_the_services_of_etcds_file() {
+    fn rpc_proto_defines_all_etcd_services() {
         let all =
             protox::compile([RPC], [crate::root().join("proto")]).expect("rpc.proto compiles");
         let services = all.file.iter().flat_map(|file| &file.service);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn every_package_has_its_own_folder() {
+    fn every_proto_package_has_its_own_directory() {
         for path in proto_files(&crate::root().join("proto")).expect("proto/ can be listed") {
             let text = std::fs::read_to_string(&path).expect("a proto file is text");
             let directory =

@@ -47,16 +47,16 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_without_the_programs_is_named() {
-        if !has_python("a_folder_without_the_programs_is_named") {
+    fn missing_binary_error_names_its_path() {
+        if !has_python("missing_binary_error_names_its_path") {
             return;
         }
         assert_eq!(error_message(&["--programs", "docs"]), "dist: docs/etched is not there\n");
     }
 
     #[test]
-    fn programs_are_not_packed_for_another_processor() {
-        if !has_python("programs_are_not_packed_for_another_processor") {
+    fn binaries_for_other_architecture_are_rejected() {
+        if !has_python("binaries_for_other_architecture_are_rejected") {
             return;
         }
         let test_binary = std::env::current_exe().expect("the test binary has a path");

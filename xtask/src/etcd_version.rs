@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn modules_image_tags_and_titles_get_the_new_number() {
+    fn version_is_updated_in_modules_image_tags_and_docs() {
         let module = "\tgo.etcd.io/etcd/api/v3 v3.7.1 // indirect\n\tgo.etcd.io/etcd/v3 v3.7.1\n\tgo.uber.org/zap v1.27.1\n";
         let expected = module.replacen("v3.7.1", "v3.7.9", 1);
         assert_eq!(rewritten("compat-tests/go.mod", module), expected);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_tried_with_an_older_release_keeps_its_number() {
+    fn historical_version_mentions_are_unchanged() {
         let text =
             "Tried with 3.7.1. It speaks etcd 3.7 to etcd 3.5.21 and `example.com/etcd:latest`.";
         assert_eq!(rewritten("docs/a.md", text), text);

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_git_the_sources_are_all_files_but_those_that_were_built() {
+    fn source_paths_without_git_exclude_build_output() {
         let root = tempfile::tempdir().unwrap();
         for directory in ["target", ".git", "a/target"] {
             std::fs::create_dir_all(root.path().join(directory)).unwrap();

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn minutes_or_seeds_may_be_said() {
+    fn arguments_accept_minutes_or_seeds() {
         let parse =
             |args: &[&str]| length(&args.iter().map(|arg| (*arg).to_owned()).collect::<Vec<_>>());
         assert_eq!(parse(&[]), Ok(Length::Minutes(1)));

@@ -63,7 +63,7 @@ type row struct {
 	costs map[harness.Kind][]cost
 }
 
-func TestCalls(t *testing.T) {
+func TestCallCosts(t *testing.T) {
 	only, err := regexp.Compile(os.Getenv("ETCHED_CALLS"))
 	require.NoError(t, err)
 	var rows []row

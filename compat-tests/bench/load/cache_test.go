@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestACachedReadRequestsProgressAtMostOncePerInterval(t *testing.T) {
+func TestCachedReadRequestsProgressAtMostOncePerInterval(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var cache *watchCache
 		var storeRevision int64
@@ -32,7 +32,7 @@ func TestACachedReadRequestsProgressAtMostOncePerInterval(t *testing.T) {
 	})
 }
 
-func TestACachedReadFailsIfTheWatchStaysBehind(t *testing.T) {
+func TestCachedReadFailsIfWatchLags(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cache := newWatchCache(1, func() error { return nil })
 		require.ErrorContains(t, cache.await(t.Context(), 2), "has not reached revision 2")

@@ -68,14 +68,14 @@ func awaitPages(t *testing.T, site client.Object, count int, title string) []cor
 	return pages.Items
 }
 
-func TestASiteOwnsItsPages(t *testing.T) {
+func TestSiteOwnsItsPages(t *testing.T) {
 	site := createSite(t, 3, "first")
 	for _, page := range awaitPages(t, site, 3, "first") {
 		require.True(t, metav1.IsControlledBy(&page, site))
 	}
 }
 
-func TestANewTitleReachesAllPages(t *testing.T) {
+func TestTitleChangeUpdatesAllPages(t *testing.T) {
 	site := createSite(t, 3, "first")
 	changeSite(t, site, 3, "second")
 	awaitPages(t, site, 3, "second")
@@ -89,14 +89,14 @@ func TestScalingAddsAndDeletesPages(t *testing.T) {
 	}
 }
 
-func TestADeletedPageIsRecreated(t *testing.T) {
+func TestDeletedPageIsRecreated(t *testing.T) {
 	site := createSite(t, 3, "first")
 	deleted := awaitPages(t, site, 3, "first")[0]
 	require.NoError(t, api.Delete(t.Context(), &deleted))
 	require.NotEqual(t, deleted.UID, awaitPages(t, site, 3, "first")[0].UID)
 }
 
-func TestAnEditedPageIsReverted(t *testing.T) {
+func TestEditedPageIsReverted(t *testing.T) {
 	site := createSite(t, 3, "first")
 	edited := awaitPages(t, site, 3, "first")[0]
 	edited.Data["title"] = "edited"

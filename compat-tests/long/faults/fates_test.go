@@ -222,7 +222,7 @@ func (r *result) kept(l library) string {
 	return fmt.Sprintf("%d / %d of %d", etcd, ours, all)
 }
 
-func TestAHoldingIsKeptOnlyIfItWorksAfterTheRecovery(t *testing.T) {
+func TestHoldingCountsAsKeptOnlyIfUsableAfterRecovery(t *testing.T) {
 	r := recovery{faultBegan: time.UnixMilli(1000), at: time.UnixMilli(2000), version: 7}
 	during, after := time.UnixMilli(1500), time.UnixMilli(2500)
 	rejected := slices.Repeat(history{{after, "error", "etcdserver: invalid auth token"}}, rejectionsMax)
@@ -245,7 +245,7 @@ func TestAHoldingIsKeptOnlyIfItWorksAfterTheRecovery(t *testing.T) {
 	}
 }
 
-func TestAHoldingIsWorseIfEachPlayLosesItOnlyOnEtched(t *testing.T) {
+func TestHoldingLossFailsOnlyIfSpecificToEtchedInEveryRun(t *testing.T) {
 	always, once, both, broken := spot{holding: "always"}, spot{holding: "once"}, spot{holding: "both"}, spot{holding: "broken"}
 	lost := fate{loss: silent}
 	etcd := fates{always: {}, once: {}, both: lost, broken: {loss: neverWorked}}
@@ -256,7 +256,7 @@ func TestAHoldingIsWorseIfEachPlayLosesItOnlyOnEtched(t *testing.T) {
 	require.Equal(t, []spot{always, broken}, r.worse)
 }
 
-func TestAHoldingMayBeLostAtAMemberThatStartsAloneButNotAtAHarmlessFault(t *testing.T) {
+func TestHoldingLossIsAllowedOnLoneStartButNotOnHarmlessFault(t *testing.T) {
 	one := spot{}
 	kept, lost := fates{one: {}}, fates{one: {loss: silent}}
 	alone, harmless := result{scenario: scenario{startsAlone: true}}, result{scenario: scenario{isHarmless: true}}

@@ -18,7 +18,7 @@ import (
 
 // The load average lags behind a burst of other programs. So the test waits for a series of quiet rounds. A finding that is
 // not about speed fails it at once.
-func TestLoadCompactionAndBackupGiveNoFinding(t *testing.T) {
+func TestLoadCompactionAndBackupProduceNoStatusFinding(t *testing.T) {
 	const rounds = 4
 	harness.Needs(t, "namespaces", "ip", "nsenter", "$ETCD3_PYTHON")
 	harness.NeedsEtched(t)

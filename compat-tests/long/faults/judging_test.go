@@ -16,7 +16,7 @@ func only(kind int, c cell) []cell {
 	return cells
 }
 
-func TestACellMayExceedEtcdsOnlyByItsAllowance(t *testing.T) {
+func TestFaultResultMayExceedEtcdOnlyWithinAllowance(t *testing.T) {
 	firewall, snapshot := row{name: "follower-restart-firewall"}, row{name: "follower-snapshot-while-running"}
 	for name, one := range map[string]struct {
 		row        row
@@ -43,7 +43,7 @@ func TestACellMayExceedEtcdsOnlyByItsAllowance(t *testing.T) {
 	}
 }
 
-func TestOnlyAComplaintOfEachPlayRemains(t *testing.T) {
+func TestOnlyComplaintsSeenInEveryRunRemain(t *testing.T) {
 	var l line
 	l.add(outcomes{onRedirect: only(goAll, cell{settled: 1000, settledBad: 3})})
 	l.add(outcomes{onRedirect: only(goAll, cell{settled: 1000, settledBad: 4, lostLeases: 1})})
@@ -52,7 +52,7 @@ func TestOnlyAComplaintOfEachPlayRemains(t *testing.T) {
 	require.Empty(t, l.complaints)
 }
 
-func TestEachBrokenPromiseIsAViolation(t *testing.T) {
+func TestEveryBrokenGuaranteeIsAViolation(t *testing.T) {
 	now := time.Now()
 	g := &group{workload: &workload{pulses: []call{{ended: now, value: 7}}}, rivalWon: now.Add(9 * time.Second)}
 	versions := map[string]int64{"once": 1, "twice": 2}

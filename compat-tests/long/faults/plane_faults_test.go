@@ -33,7 +33,7 @@ type planeTable struct {
 	cells    map[string]map[string]planeCell
 }
 
-func TestAControlPlaneLivesThroughTheFaults(t *testing.T) {
+func TestControlPlaneSurvivesFaults(t *testing.T) {
 	harness.Needs(t, "$ETCHED_FAULTS_KUBE", "namespaces", "ip", "tc", "nft", "nsenter")
 	harness.NeedsEtched(t)
 	pattern, err := regexp.Compile(os.Getenv("ETCHED_FAULTS_KUBE_ROWS"))

@@ -38,7 +38,7 @@ type scenario struct {
 	startsAlone bool
 }
 
-func TestApplicationsKeepWhatTheyKeepOnEtcd(t *testing.T) {
+func TestApplicationsSurviveFailuresAsOnEtcd(t *testing.T) {
 	all := ownScenarios(t)
 	for _, r := range rows() {
 		// Each scenario has passwords, and applications set no deadlines.
@@ -50,7 +50,7 @@ func TestApplicationsKeepWhatTheyKeepOnEtcd(t *testing.T) {
 }
 
 // This selection needs no compiler for its clients, and leaves nothing to luck. A short log makes its snapshot cheap.
-func TestScriptsKeepWhatTheyKeepOnEtcd(t *testing.T) {
+func TestScriptsKeepWorkingAsOnEtcd(t *testing.T) {
 	snapshot := row{name: "snapshot", flags: shortLog, inject: missWrites(400, putMany(0)), heal: nothing, confirm: hasSnapshot}
 	playScenarios(t, []scenario{{row: snapshot.at(follower), isBrief: true}, defragmentation, rotation}, "scripts", "python", "node")
 }

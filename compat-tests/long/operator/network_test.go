@@ -136,7 +136,7 @@ func dialAndAccept(t *testing.T, address net.Addr, listener net.Listener) (calle
 	return caller, accepted
 }
 
-func TestRelayDeliversNothingDuringAnIsolation(t *testing.T) {
+func TestRelayDeliversNothingDuringIsolation(t *testing.T) {
 	for fault, wanted := range map[linkFault]string{cut: "", holdBack: "bytes", lose: ""} {
 		port, err := net.Listen("tcp", "127.0.0.1:0")
 		require.NoError(t, err)
@@ -161,7 +161,7 @@ func TestRelayDeliversNothingDuringAnIsolation(t *testing.T) {
 	}
 }
 
-func TestRelayFindsTheProcessThatDialled(t *testing.T) {
+func TestRelayIdentifiesDialingProcess(t *testing.T) {
 	port, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	defer port.Close()

@@ -141,7 +141,7 @@ func compare(t *testing.T, steps []step, logs string) {
 	}
 }
 
-func TestAnOperatorFaresNoWorseThanWithEtcd(t *testing.T) {
+func TestOperatorProceduresAreNoWorseThanOnEtcd(t *testing.T) {
 	harness.NeedsEtched(t)
 	require.Positive(t, *firstSeed)
 	wanted, err := regexp.Compile(*only)

@@ -160,7 +160,7 @@ func (c *cluster) moveInAndBack(t *testing.T) {
 	c.switchTo(t, last, migrate("--in-place", "--to", last[:len("etcd-3.5")]))
 }
 
-func TestAClusterOfEtcd35WithAPastMovesInAndBack(t *testing.T) {
+func TestEtcd35ClusterWithRandomHistoryMigratesAndRollsBack(t *testing.T) {
 	harness.NeedsEtched(t)
 	harness.Needs(t, "$ETCHED_LONG_MOVES", firstRelease)
 	tool := filepath.Join(filepath.Dir(harness.Binary(firstRelease)), "etcdutl")

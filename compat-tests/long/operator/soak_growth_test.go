@@ -129,7 +129,7 @@ func levelRun(length time.Duration) []sample {
 	return samples
 }
 
-func TestGrowthCheckAcceptsLevelUse(t *testing.T) {
+func TestGrowthCheckAcceptsStableUsage(t *testing.T) {
 	for _, length := range []time.Duration{shortestRun, 2 * time.Hour} {
 		found, err := growing(levelRun(length))
 		require.NoError(t, err)
@@ -164,7 +164,7 @@ func TestGrowthCheckFindsASlowLeak(t *testing.T) {
 	}
 }
 
-func TestGrowthCheckNoticesThatTheLoadHasEnded(t *testing.T) {
+func TestGrowthCheckDetectsStoppedLoad(t *testing.T) {
 	samples := levelRun(time.Hour)
 	for at := range samples {
 		samples[at].revision, samples[at].visits = int64(at), int64(min(at, len(samples)*7/8))
@@ -172,7 +172,7 @@ func TestGrowthCheckNoticesThatTheLoadHasEnded(t *testing.T) {
 	require.Equal(t, []string{"visits"}, fading(samples))
 }
 
-func TestGrowthCheckRefusesToJudgeAShortRun(t *testing.T) {
+func TestGrowthCheckRejectsShortRun(t *testing.T) {
 	compactedLate := levelRun(2 * time.Hour)
 	for at := range len(compactedLate) / 3 {
 		compactedLate[at].compacted = 0

@@ -16,7 +16,7 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-func TestASyncOfAnotherProgramFailsWhenItsDiskSaysSo(t *testing.T) {
+func TestInjectedSyncErrorReachesChildProcess(t *testing.T) {
 	program, err := exec.LookPath("sync")
 	if err != nil {
 		t.Fatal("coreutils' sync is what syncs here: ", err)
@@ -34,7 +34,7 @@ func TestASyncOfAnotherProgramFailsWhenItsDiskSaysSo(t *testing.T) {
 	}
 }
 
-func TestTheLogAndTheStoreCanFailEachAlone(t *testing.T) {
+func TestWALAndStoreSyncsFailIndependently(t *testing.T) {
 	folder := t.TempDir()
 	paths := map[Files]string{Log: filepath.Join(folder, "wal", "0.wal"), Store: filepath.Join(folder, "snap", "db")}
 	d := New()

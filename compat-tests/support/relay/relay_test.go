@@ -67,7 +67,7 @@ func question(t *testing.T, address string) (net.Conn, *bufio.Scanner) {
 	return conn, lines
 }
 
-func TestAMemberThatIsAloneIsAskedNothingEither(t *testing.T) {
+func TestIsolatedMemberGetsNoAnonymousRequests(t *testing.T) {
 	n := NewNetwork(0)
 	alone, other := echo(t, n, func() uint64 { return 0xa }), echo(t, n, func() uint64 { return 0xb })
 	one, lines := question(t, alone)
@@ -92,7 +92,7 @@ func hears(conn net.Conn, lines *bufio.Scanner, text string) bool {
 	return lines.Scan() && lines.Text() == text
 }
 
-func TestACutEndsConnectionsThatBeganBeforeTheIdWasKnown(t *testing.T) {
+func TestCutClosesConnectionsOpenedBeforeIDWasKnown(t *testing.T) {
 	n, id := NewNetwork(0), &atomic.Uint64{}
 	address := echo(t, n, id.Load)
 	one, lines := caller(t, address, 0xa)
@@ -106,7 +106,7 @@ func TestACutEndsConnectionsThatBeganBeforeTheIdWasKnown(t *testing.T) {
 	}
 }
 
-func TestRulesAreOfOneDirection(t *testing.T) {
+func TestRulesApplyPerMemberPair(t *testing.T) {
 	n := NewNetwork(0)
 	address := echo(t, n, func() uint64 { return 0xb })
 	one, lines := caller(t, address, 0xa)
@@ -129,7 +129,7 @@ func TestRulesAreOfOneDirection(t *testing.T) {
 	}
 }
 
-func TestDistanceDelaysEachLineOnceAndNoneWaitsForAnother(t *testing.T) {
+func TestLatencyDelaysEachLineOnceWithoutQueueing(t *testing.T) {
 	n := NewNetwork(200 * time.Millisecond)
 	conn, lines := caller(t, echo(t, n, func() uint64 { return 2 }), 1)
 	// One after the other, they would take longer than the deadline of the connection.

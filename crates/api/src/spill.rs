@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_share_the_file_and_use_the_blocks_of_earlier_ones() {
+    fn responses_share_the_spill_file_and_reuse_freed_blocks() {
         const BYTES: usize = 2 * BLOCK + 7;
         let path = std::env::temp_dir().join(format!("etched-spill-{}", std::process::id()));
         let data =
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_leaves_space_for_the_store() {
+    fn spill_file_leaves_disk_space_for_the_store() {
         let fits = |mebibytes: usize, free: u64| {
             BlockAllocator::default().allocate((mebibytes << 20) / BLOCK, free << 20).is_ok()
         };

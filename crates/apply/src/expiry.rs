@@ -54,7 +54,7 @@ mod tests {
     use crate::raft_request::{RequestKind, encode_message};
 
     #[test]
-    fn only_a_lease_that_is_revoked_and_then_granted_is_replaced() {
+    fn regranted_leases_lists_only_leases_revoked_then_granted() {
         let revoke =
             |id| encode_message(1, RequestKind::LeaseRevoke, &pb::LeaseRevokeRequest { id });
         let grant =

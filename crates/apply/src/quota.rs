@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn puts_of_a_nested_transaction_count() {
+    fn txn_cost_includes_nested_puts() {
         let nested = pb::TxnRequest { failure: vec![put(b"")], ..Default::default() };
         let nested = pb::RequestOp { request: Some(Request::RequestTxn(nested)) };
         let txn = pb::TxnRequest { success: vec![nested, put(b"")], ..Default::default() };
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn the_costlier_branch_counts() {
+    fn txn_cost_uses_the_costlier_branch() {
         let txn = pb::TxnRequest {
             success: vec![put(b"1234")],
             failure: vec![put(b""), put(b"")],

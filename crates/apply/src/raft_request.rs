@@ -354,7 +354,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_reads_back_and_is_what_the_generated_message_reads() {
+    fn entry_round_trips_and_matches_generated_message() {
         let put = pb::PutRequest {
             key: Bytes::from_static(b"k"),
             value: Bytes::from_static(b"v"),
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn the_header_says_who_asks_and_nothing_of_nobody() {
+    fn header_carries_caller_and_omits_anonymous_caller() {
         let header = |caller: &Caller| {
             let bytes = encode_with_caller(77, caller, RequestKind::DeleteRange, b"");
             assert_eq!(decode(bytes.clone()).expect("the entry decodes").caller, *caller);
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_of_a_newer_version_is_told_from_one_without_effect() {
+    fn newer_request_type_is_distinguished_from_no_op_request() {
         let unknown = |message: pb::InternalRaftRequest| {
             decode(message.encode_to_vec().into()).expect("the entry decodes").unknown
         };
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn every_field_number_is_that_of_the_generated_message() {
+    fn field_numbers_match_generated_message() {
         let entry = |field| encode(1, field, &[]);
         let decode_internal = |field| {
             pb::InternalRaftRequest::decode(entry(field))
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_space_or_says_so_is_not_taken_for_what_grows() {
+    fn adds_data_is_true_only_for_put_txn_and_lease_grant() {
         for field in [RequestKind::Put, RequestKind::Txn, RequestKind::LeaseGrant] {
             assert!(adds_data(&encode(1, field, &[])), "{field:?}");
         }
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_that_ends_early_is_an_error() {
+    fn truncated_entry_fails_to_decode() {
         let bytes = encode(1, RequestKind::Put, b"\x0a\x01k");
         for end in [1, 2, 3, 4, bytes.len() - 1] {
             assert!(decode(bytes.slice(..end)).is_err(), "cut at {end}");
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_that_etcd_passes_over_are_passed_over() {
+    fn decoder_skips_the_same_fields_as_etcd() {
         let bytes = encode(7, RequestKind::Put, b"\x08\x05\x0a\x01k\x1a\x01x");
         let found = as_etcd(&[b"\x0a\x01x\x20\x01\x2b\x2c", &bytes]);
         assert_eq!((found.id, found.request), (7, Some(Request::Put(put("k", "")))));
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_nest_as_deep_in_the_log_as_etcd_takes_them() {
+    fn txn_nesting_limit_in_log_entries_matches_etcd() {
         /// Deepest nesting that etcd's decoder accepts. Each transaction in the entry is two nested messages.
         const DEEPEST: usize = 5000;
         let entry = |depth: usize| {
@@ -511,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_request_that_comes_twice_all_fields_count() {
+    fn repeated_request_field_is_merged() {
         let one = put("k", "");
         let two = put("", "v");
         let [one, two] = [one, two].map(|put| encode_message(7, RequestKind::Put, &put));
@@ -519,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn of_several_requests_the_one_counts_that_etcd_would_apply() {
+    fn entry_with_several_requests_follows_etcd_precedence() {
         let put = encode_message(7, RequestKind::Put, &put("k", "v"));
         let version = encode(7, RequestKind::ClusterVersionSet, b"");
         for entry in [[&put, &version], [&version, &put]] {

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn attributes_and_version_are_read_as_the_requests_of_today() {
+    fn v2_attributes_and_version_decode_as_v3_requests() {
         let json = r#"{"name":"default","clientURLs":["http://a:1"]}"#;
         let found = decoded("/0/members/8e9e05c52164694d/attributes", json)
             .expect("the request is supported");
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn what_else_the_old_api_could_do_is_unknown() {
+    fn other_v2_requests_are_rejected_as_unknown() {
         for (path, value) in
             [("/0/key", "v"), ("/0/members/x/attributes", "{}"), ("/0/members/1/attributes", "[")]
         {

@@ -50,7 +50,7 @@ fn put(audit: &Audit, key: &[u8], outcome: Outcome<'_>) {
 }
 
 #[test]
-fn any_key_is_one_field_of_one_line() {
+fn keys_are_escaped_and_truncated_to_one_field() {
     let log = start(None);
     put(&log.0, b"a\n\"\\x41\xff\0\xe2\x80\xa8\xc3\xa9", DONE);
     put(&log.0, &[b'k'; 5000], DONE);
@@ -60,7 +60,7 @@ fn any_key_is_one_field_of_one_line() {
 }
 
 #[test]
-fn a_prefix_is_left_out_unless_a_range_leaves_it_or_the_call_is_refused() {
+fn excluded_prefix_is_logged_only_for_wider_ranges_or_rejected_calls() {
     let log = start(None);
     for end in ["", "/leases/z", "/leases0", "/leases00", "/m", "\0"] {
         let key = "/leases/a".into();
@@ -79,7 +79,7 @@ fn a_prefix_is_left_out_unless_a_range_leaves_it_or_the_call_is_refused() {
 }
 
 #[test]
-fn a_lease_with_many_keys_has_several_lines_on_the_member_that_ended_it() {
+fn lease_end_with_many_keys_is_split_into_lines_on_the_proposing_member() {
     let log = start(None);
     let keys = (0..=LINE_KEYS_MAX).map(|number| number.to_string().into()).collect();
     let notice = Notice::LeaseRevoked { id: 1, user: String::new(), keys };
@@ -96,7 +96,7 @@ fn a_lease_with_many_keys_has_several_lines_on_the_member_that_ended_it() {
 }
 
 #[test]
-fn an_output_that_hangs_or_fails_stops_nobody_and_each_lost_line_is_counted() {
+fn hanging_or_failing_output_does_not_block_and_counts_dropped_lines() {
     let (works, responses) = mpsc::channel();
     let (audit, written) = start(Some(responses));
     let total = 3 * queue::WAITING_BYTES_MAX / 4000;
@@ -122,7 +122,7 @@ fn an_output_that_hangs_or_fails_stops_nobody_and_each_lost_line_is_counted() {
 }
 
 #[test]
-fn a_text_in_any_field_of_any_request_gives_a_line_and_a_password_stays_out() {
+fn every_method_is_logged_without_passwords_or_values() {
     let log = start(None);
     let methods: Vec<_> = Schema::get().methods().collect();
     // The request's second field is the password in auth requests, and the value in Put and Proclaim.
@@ -139,7 +139,7 @@ fn a_text_in_any_field_of_any_request_gives_a_line_and_a_password_stays_out() {
 }
 
 #[test]
-fn very_many_deleted_keys_are_one_range_and_excluded_ones_have_no_line() {
+fn mass_deletion_is_logged_as_one_range_unless_excluded() {
     let log = start(None);
     for prefix in ["/leases/", "/a/"] {
         let keys = (0..=DELETED_KEYS_MAX).map(|number| format!("{prefix}{number:05}").into());
@@ -152,7 +152,7 @@ fn very_many_deleted_keys_are_one_range_and_excluded_ones_have_no_line() {
 }
 
 #[test]
-fn a_caller_that_gives_up_a_lock_has_deleted_its_key() {
+fn abandoned_lock_call_is_logged_as_a_key_deletion() {
     let log = start(None);
     let request =
         etched_proto::v3lockpb::LockRequest { name: "a".into(), lease: 7 }.encode_to_vec();

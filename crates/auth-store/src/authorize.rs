@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn puts_share_the_check_of_their_lease_and_of_no_other() {
+    fn txn_puts_check_each_lease_once() {
         let mut store = Store::default();
         for name in [ROOT, "app"] {
             let user = pb::AuthUserAddRequest { name: name.into(), ..Default::default() };

@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_of_every_shape_are_sorted() {
+    fn sorts_all_input_patterns_and_lengths() {
         let mut random = 1_u64;
         for length in 0..300_u32 {
             for kind in 0..6 {
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_keys_stay_as_they_are_in_short_lists_only() {
+    fn sort_is_stable_only_up_to_twelve_elements() {
         assert_eq!(order(&[1; 12]), (0..12).collect::<Vec<_>>());
         let mut keys = vec![2; 13];
         keys[12] = 1;

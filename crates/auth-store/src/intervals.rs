@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_that_ends_before_it_begins_is_looked_for_as_etcd_does() {
+    fn inverted_range_lookup_matches_etcd() {
         let tree = IntervalTree::new(&[span(b'c', b'd'), span(b'x', b'z')]);
         assert!(tree.intersects(b"y", b"cc"));
         assert!(
@@ -184,7 +184,7 @@ mod tests {
 
     /// The expected sum comes from running etcd's tree (`go.etcd.io/etcd/pkg/v3/adt` 3.7.1) on the same input.
     #[test]
-    fn answers_are_those_of_etcds_tree_for_many_sets_of_permissions() {
+    fn intersects_matches_etcd_on_random_permission_sets() {
         let mut state = 1u32;
         let mut sum = 0u64;
         let mut next = |bound: u32| {

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_names_its_user_but_not_that_of_the_gateway() {
+    fn certificate_identifies_caller_except_through_gateway() {
         let alice = Caller { username: "alice".to_owned(), revision: 7 };
         assert_eq!(Caller::from_certificate("alice", false, 7), Some(alice));
         assert_eq!(Caller::from_certificate("alice", true, 7), None);

@@ -147,7 +147,7 @@ mod tests {
     const DF: (Type, &str, &str) = (Type::Read, "d", "f");
 
     #[test]
-    fn a_range_may_lie_in_the_union_of_several_permissions() {
+    fn range_is_allowed_by_union_of_permissions() {
         assert!(readable(&[DF, CE, AC], "a", "f"));
         assert!(readable(&[CE, AC], "a", "e"));
         assert!(!readable(&[AC, DF], "a", "e"), "c is missing");
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_key_is_a_range_up_to_its_successor() {
+    fn single_key_permission_covers_only_that_key() {
         let key = (Type::Read, "a", "");
         assert!(readable(&[key], "a", ""));
         assert!(readable(&[key], "a", "a\0"));
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_range_needs_an_open_permission() {
+    fn open_ended_range_requires_open_ended_permission() {
         let open = (Type::Read, "b", "\0");
         assert!(readable(&[open], "b", "\0"));
         assert!(readable(&[open], "zzz", "\0"));
@@ -182,14 +182,14 @@ mod tests {
     }
 
     #[test]
-    fn a_range_without_keys_asks_for_its_first_one() {
+    fn empty_range_requires_permission_on_its_start_key() {
         assert!(readable(&[AC], "b", "a"));
         assert!(readable(&[AC], "b", "b"));
         assert!(!readable(&[AC], "x", "b"));
     }
 
     #[test]
-    fn reading_and_writing_are_separate_and_an_unknown_type_is_neither() {
+    fn read_and_write_are_separate_and_unknown_type_grants_neither() {
         let both = permissions(&[(Type::Write, "a", ""), (Type::Read, "b", ""), CE]);
         let allowed = |key: &str| {
             let key = key.as_bytes();

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_permission_on_the_same_range_is_replaced_and_counts_as_a_change() {
+    fn grant_on_same_range_replaces_permission_and_bumps_revision() {
         let mut store = store();
         store.grant_permission(&grant(0, "b", "c")).unwrap();
         store.grant_permission(&grant(2, "a", "")).unwrap();
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn of_permissions_on_one_first_key_only_the_first_is_replaced() {
+    fn grant_replaces_only_first_permission_with_same_start_key() {
         let mut store = store();
         for end in ["c", "d", "d"] {
             store.grant_permission(&grant(0, "b", end)).unwrap();
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_without_keys_and_no_permission_at_all_are_refused() {
+    fn grant_rejects_empty_range_missing_permission_and_unknown_role() {
         let mut store = store();
         for (key, end) in [("", ""), ("", "b"), ("b", "a"), ("b", "b")] {
             let refused = store.grant_permission(&grant(0, key, end));
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_are_granted_one_by_one_are_merged_for_the_first_request_only() {
+    fn permissions_are_merged_lazily_on_first_request() {
         let mut store = store();
         let user = pb::AuthUserAddRequest { name: "u".to_owned(), ..Default::default() };
         store.add_user(&user).unwrap();
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deleted_role_is_taken_from_its_users() {
+    fn deleting_role_revokes_it_from_users() {
         let mut store = store();
         let user = pb::AuthUserAddRequest { name: "u".to_owned(), ..Default::default() };
         store.add_user(&user).unwrap();
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_roles_are_checked_and_root_shows_everything() {
+    fn role_names_are_validated_and_root_role_covers_all_keys() {
         let mut store = store();
         let add = |name: &str| pb::AuthRoleAddRequest { name: name.to_owned() };
         assert_eq!(store.add_role(&add("")), Err(Error::RoleEmpty));

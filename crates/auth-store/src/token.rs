@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_lives_on_while_it_is_used() {
+    fn token_use_extends_its_ttl() {
         let mut tokens = SimpleTokens::new(seconds(10));
         tokens.assign("t1".to_owned(), "alice", seconds(0));
         assert_eq!(tokens.lookup_user("t1", seconds(9)).as_deref(), Some("alice"));
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn another_clock_does_not_change_the_life_of_a_token() {
+    fn clock_change_preserves_remaining_token_ttl() {
         let mut tokens = SimpleTokens::new(seconds(10));
         tokens.assign("ended".to_owned(), "alice", seconds(100));
         tokens.assign("live".to_owned(), "alice", seconds(105));
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_that_have_ended_take_no_memory_for_long() {
+    fn expired_tokens_are_evicted_on_assign() {
         let mut tokens = SimpleTokens::new(seconds(10));
         tokens.assign("old1".to_owned(), "alice", seconds(0));
         tokens.assign("new2".to_owned(), "alice", seconds(11));
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_end_with_their_user_or_all_at_once() {
+    fn tokens_are_invalidated_per_user_or_all_at_once() {
         let mut tokens = SimpleTokens::new(seconds(10));
         for (token, user) in [("a1", "alice"), ("a2", "alice"), ("b3", "bob")] {
             tokens.assign(token.to_owned(), user, seconds(0));
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn the_index_of_a_token_is_decimal_behind_one_dot() {
+    fn split_token_requires_one_dot_and_decimal_index() {
         assert_eq!(split_token("abc.17"), Some(("abc", 17)));
         assert_eq!(split_token(".0"), Some(("", 0)));
         assert_eq!(split_token("abc.18446744073709551615"), Some(("abc", u64::MAX)));
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn letters_are_drawn_without_favour() {
+    fn token_prefix_has_no_modulo_bias() {
         let all_bytes: Vec<u8> = (0..=255).collect();
         assert_eq!(prefix_from_random(&all_bytes).unwrap(), "abcdefghijklmnop");
         assert_eq!(

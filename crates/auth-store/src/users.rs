@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hash_that_go_decodes_is_decoded() {
+    fn base64_accepted_by_go_is_decoded() {
         let decoded = |text| decode_base64(text).map(|bytes| String::from_utf8(bytes).unwrap());
         assert_eq!(decoded(""), Some(String::new()));
         assert_eq!(decoded("Zg=="), Some("f".to_owned()));
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_that_go_refuses_is_refused() {
+    fn base64_rejected_by_go_is_rejected() {
         for text in ["Z", "Zg", "Zg=", "Zg==Zg==", "=", "====", "Z===", "Zm9v Zm9v", "Zm9-", "é==="]
         {
             assert_eq!(decode_base64(text), None, "{text:?}");
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn every_change_is_one_revision_and_what_changes_nothing_is_none() {
+    fn auth_revision_increments_only_on_change() {
         let mut store = store();
         let mut revisions = vec![store.revision()];
         store.add_user(&user("a")).unwrap();
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_checked() {
+    fn invalid_duplicate_and_unknown_names_are_rejected() {
         let mut store = store();
         assert_eq!(store.add_user(&user("")), Err(Error::UserEmpty));
         store.add_user(&user("a")).unwrap();
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn roles_of_a_user_are_in_order_and_root_need_not_exist() {
+    fn user_roles_are_sorted_and_root_role_need_not_exist() {
         let mut store = store();
         store.add_user(&user("a")).unwrap();
         for name in ["z", "b"] {
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn authentication_needs_root_and_keeps_it() {
+    fn enabling_auth_requires_root_and_prevents_its_removal() {
         let mut store = store();
         assert_eq!(store.enable(), Err(Error::RootUserNotExist));
         store.add_user(&user(ROOT)).unwrap();
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_stored_as_its_hash_and_never_for_a_user_without() {
+    fn password_hash_is_stored_except_for_no_password_users() {
         let mut store = enabled();
         store.add_user(&user("a")).unwrap();
         store.add_user(&without_password("c")).unwrap();
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_that_is_no_base64_and_a_clear_password_change_nothing() {
+    fn add_user_rejects_invalid_base64_hash_and_plaintext_password() {
         let mut store = store();
         let invalid = pb::AuthUserAddRequest { hashed_password: "!".to_owned(), ..user("a") };
         assert_eq!(store.add_user(&invalid), Err(Error::NoPasswordUser));
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_reads_back_from_its_rows() {
+    fn store_round_trips_through_rows() {
         let mut store = enabled();
         store.add_role(&role("r")).unwrap();
         store.add_user(&without_password("c")).unwrap();

@@ -30,7 +30,7 @@ const USERS: [&str; 4] = ["root", "alice", "bob", "carol"];
 const ROLES: [&str; 4] = ["root", "r1", "r2", "r3"];
 
 #[test]
-fn a_whole_request_is_allowed_when_each_key_it_touches_is() {
+fn authorization_matches_per_key_model() {
     let mut seen = BTreeMap::<String, u32>::new();
     for seed in 0..SEEDS {
         for (verdict, count) in run(seed) {

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn every_method_and_form_of_a_key_signs_and_checks() {
+    fn every_sign_method_and_key_format_signs_and_verifies() {
         let rows = [
             ("HS256", "rsa.pem", None),
             ("HS384", "rsa.pem", None),
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_that_was_changed_or_that_another_key_made_is_no_good() {
+    fn tampered_or_wrongly_signed_token_is_rejected() {
         let rsa = jwt("RS256", Some("rsa.pem"), None);
         let token = rsa.sign("alice", 7).unwrap();
         let parts: Vec<&str> = token.split('.').collect();
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_good_between_its_moments_and_says_all_that_it_has_to() {
+    fn token_needs_valid_times_and_all_required_claims() {
         let jwt = jwt("HS256", Some("ec.pem"), None);
         let read = |claims: Value| jwt.caller(&jwt.token(&claims).unwrap());
         let past = unix_seconds() - 5;
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_cannot_be_used_are_refused_at_the_start() {
+    fn unusable_keys_are_rejected_at_startup() {
         let missing = "auth: missing key data";
         assert_eq!(refused("RS256", None, None), missing);
         assert_eq!(refused("HS256", None, Some("rsa.pub.pem")), missing);
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_keys_are_read_again_and_bad_ones_are_not_taken() {
+    fn changed_keys_are_reloaded_and_invalid_ones_are_ignored() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("key");
         fs::write(&path, "first").unwrap();

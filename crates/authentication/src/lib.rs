@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_signed_while_all_threads_for_passwords_and_reads_are_busy() {
+    fn token_is_signed_while_all_password_and_read_threads_are_busy() {
         let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build();
         runtime.expect("a runtime").block_on(signed_concurrently());
     }

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
-    async fn a_password_is_known_until_the_store_changes_or_nobody_logs_in_for_long() {
+    async fn password_is_cached_until_the_auth_revision_changes_or_it_idles() {
         let cache = PasswordCache::new();
         let correct = cache.digest(b"secret", b"hash");
         assert!(!cache.contains(&correct, 0));
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
-    async fn nothing_stays_in_memory_when_its_time_is_over_or_the_store_has_changed() {
+    async fn expired_or_invalidated_entries_are_removed_from_memory() {
         let cache = PasswordCache::new();
         let cached_count = || cache.state.lock().expires_at.len();
         let digest = cache.digest(b"secret", b"hash");
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn another_process_has_another_key() {
+    async fn each_cache_uses_a_different_digest_key() {
         let digest = |cache: PasswordCache| cache.digest(b"secret", b"hash");
         assert_ne!(digest(PasswordCache::new()), digest(PasswordCache::new()));
     }

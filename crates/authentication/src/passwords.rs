@@ -170,7 +170,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn a_hash_is_as_etcd_writes_it_and_fits_its_password_only() {
+    async fn hash_has_the_etcd_format_and_matches_only_its_password() {
         let passwords = passwords();
         let hash = passwords.hash("secret".to_owned()).await.expect("a hash");
         assert!(hash.starts_with("$2a$04$") && hash.len() == 60, "{hash}");
@@ -181,13 +181,13 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn a_hash_of_another_program_is_understood() {
+    async fn bcrypt_hash_from_another_implementation_is_verified() {
         let hash = "$2a$05$CCCCCCCCCCCCCCCCCCCCC.E5YPO9kmyuRGyh0XouQYb4YMJKvyOeW";
         assert_eq!(passwords().check("U*U", || stored(Some(hash))).await, ACCEPTED);
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn nobody_an_empty_hash_and_a_broken_one_have_no_password() {
+    async fn missing_empty_or_malformed_hash_matches_no_password() {
         let passwords = passwords();
         for hash in [None, Some(""), Some("$2a$04$x"), Some("plain")] {
             assert_eq!(passwords.check("", || stored(hash)).await, Ok(None), "{hash:?}");
@@ -197,7 +197,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn an_empty_password_is_one_and_a_long_one_is_refused() {
+    async fn empty_password_is_accepted_and_an_overlong_one_is_rejected() {
         let passwords = passwords();
         let hash = passwords.hash(String::new()).await.expect("a hash");
         assert_eq!(passwords.check("", || stored(Some(&hash))).await, ACCEPTED);
@@ -206,7 +206,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn a_password_is_hashed_once_for_all_who_log_in_with_it_until_the_store_changes() {
+    async fn logins_with_one_password_share_a_cached_check_until_the_store_changes() {
         let passwords = passwords();
         let hash = passwords.hash("secret".to_owned()).await.expect("a hash");
         let check = async |password| passwords.check(password, || stored(Some(&hash))).await;
@@ -230,7 +230,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn a_login_waits_for_thousands_of_others_and_one_that_has_gone_takes_no_space() {
+    async fn login_queue_is_bounded_and_cancelled_logins_free_their_slots() {
         let passwords = passwords();
         let busy = passwords.occupy(usize::MAX).await;
         assert_eq!(busy.waiting.len(), WAITING_MAX + threads());
@@ -296,7 +296,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_cost_that_bcrypt_does_not_have_becomes_the_default() {
+    fn invalid_bcrypt_cost_falls_back_to_the_default() {
         assert_eq!(Passwords::new(3).cost, 10);
         assert_eq!(Passwords::new(4).cost, 4);
         assert_eq!(Passwords::new(31).cost, 31);

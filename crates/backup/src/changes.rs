@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_has_the_keys_that_begin_with_it_and_no_others() {
+    fn prefix_range_contains_exactly_the_prefixed_keys() {
         let keys = KeyRange::with_prefix(b"/a\xff");
         for (key, is_in_range) in [
             (&b"/a\xff"[..], true),

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn created_changed_and_deleted_keys_are_found_in_their_order() {
+    fn created_changed_and_deleted_keys_are_listed_in_key_order() {
         let old = state(&[("a", "1", 0), ("b", "1", 0), ("c", "1", 0), ("d", "1", 0)]);
         let new = state(&[("a", "1", 0), ("c", "2", 0), ("cc", "1", 0), ("d", "1", 7)]);
         let found: Vec<_> = differences(old.into_iter(), new.into_iter())
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_is_the_last_item() {
+    fn iteration_stops_after_an_error() {
         for side in 0..2 {
             let mut lists = [state(&[("a", "1", 0), ("z", "1", 0)]), state(&[("b", "1", 0)])];
             lists[side].insert(1, Err("damaged"));

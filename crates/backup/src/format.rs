@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_encoded_piece_has_the_bytes_of_a_decoded_one() {
+    fn incremental_piece_encoding_matches_prost_encoding() {
         let event = |key: &'static str| Event {
             kv: Some(KeyValue { key: key.into(), ..KeyValue::default() }),
             ..Event::default()
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn every_damaged_byte_and_every_cut_of_an_object_is_found() {
+    fn unpack_detects_any_corrupt_byte_or_truncation() {
         let content = b"a value, a value, another value".repeat(3);
         let object = pack(&content).unwrap();
         assert_eq!(unpack(&object).as_ref(), Ok(&content));

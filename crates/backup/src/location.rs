@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn folders_and_urls_of_object_stores_are_locations() {
+    fn directories_and_object_store_urls_are_parsed() {
         for (text, directory) in [
             ("/var/a:b", "/var/a:b"),
             ("file:///var/b", "/var/b"),
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_of_which_a_part_would_be_ignored_or_misread_is_refused() {
+    fn ambiguous_or_malformed_locations_are_rejected() {
         for invalid in [
             "s3:/bucket",
             "s3:bucket",

@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_read_as_it_was_written_and_other_names_are_refused() {
+    fn object_names_round_trip_and_invalid_names_are_rejected() {
         let start = Revision { main: 7, sub: 2 };
         let end = Revision::start_of(1 << 61);
         let piece = Piece {

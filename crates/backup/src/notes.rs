@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_names_of_notes_stay_the_same() {
+    fn note_name_format_is_stable() {
         let timeline = TimelineName { cluster: 0xabc, serial: 2 };
         for (name, note) in [
             ("pruned-7.zst", Note::Pruned(7)),

@@ -351,7 +351,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_moment_of_the_last_hours_and_one_moment_of_each_day_before_stay() {
+    fn retention_keeps_recent_hours_fully_and_one_state_per_day() {
         let now = 100 * DAY + 5 * HOUR;
         // Create a base every 12 hours and a piece every hour, for 40 days. The revision number equals the hour number.
         let hours = now / HOUR - 40 * 24..now / HOUR;
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_base_at_the_last_revision_before_a_gap_stays() {
+    fn prune_keeps_last_base_before_a_gap() {
         let base = |revision, time| Base { revision, floor: revision, time, id: revision as u32 };
         let start = Revision::start_of(3);
         let end = Revision::start_of(4);
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_base_of_a_revision_is_the_last_one_whatever_was_compacted() {
+    fn bases_of_same_revision_sort_by_time_not_compaction_floor() {
         let older = Base { revision: 5, floor: 5, time: 1, id: 2 };
         assert!(older < Base { revision: 5, floor: 1, time: 2, id: 1 });
     }

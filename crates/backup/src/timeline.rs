@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_of_two_writers_overlap_and_the_fewest_are_read() {
+    fn chain_picks_fewest_of_overlapping_pieces() {
         let overlapping =
             timeline(&[(1, 4)], &[(5, 8), (8, 10), (5, 6), (6, 9), (9, 20), (10, 11), (7, 7)]);
         let chain: Vec<_> = overlapping
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_piece_ends_a_span_and_the_next_base_begins_one() {
+    fn missing_piece_ends_span_and_next_base_starts_new_span() {
         let gap = timeline(&[(1, 4), (30, 40)], &[(5, 8), (9, 41), (41, 43)]);
         assert_eq!(spans(&gap), [(1, 7), (30, 42)]);
         for (revision, base) in
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_span_lasts_as_long_as_nothing_changes_after_it() {
+    fn empty_pieces_extend_span_end_time() {
         let mut idle = timeline(&[(1, 4)], &[(5, 8), (8, 8), (8, 8)]);
         idle.pieces[2].until = 70;
         assert_eq!(idle.spans()[0].until, 70);
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_revision_cannot_be_restored() {
+    fn partial_revision_is_not_restorable() {
         let mut half = timeline(&[(1, 4)], &[(5, 8)]);
         half.pieces[0].end = Revision { main: 8, sub: 3 };
         assert_eq!(spans(&half), [(1, 7)]);

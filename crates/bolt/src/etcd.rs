@@ -103,12 +103,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buckets_stand_in_the_order_of_their_names() {
+    fn bucket_names_are_sorted() {
         assert!(BUCKETS.is_sorted());
     }
 
     #[test]
-    fn a_revision_is_read_as_it_was_written() {
+    fn revision_encoding_round_trips() {
         let mut buffer = [0; Revision::BYTES_MAX];
         for tombstone in [false, true] {
             let revision = Revision { main: 258, sub: 3, tombstone };

@@ -149,14 +149,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_checksum_is_that_of_the_published_vectors() {
+    fn fnv1a_matches_published_test_vectors() {
         assert_eq!(fnv1a(b""), 0xcbf2_9ce4_8422_2325);
         assert_eq!(fnv1a(b"a"), 0xaf63_dc4c_8601_ec8c);
         assert_eq!(fnv1a(b"foobar"), 0x8594_4171_f739_67e8);
     }
 
     #[test]
-    fn a_meta_is_read_as_it_was_written_and_no_bit_may_turn() {
+    fn meta_page_round_trips_and_detects_any_bit_flip() {
         let meta = Meta { page_size: 4096, root: 7, freelist: 3, pages: 9, transaction: 4 };
         let mut page = Vec::new();
         meta.write(1, &mut page);

@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_system_says_is_told_as_go_tells_it() {
+    fn os_errors_use_go_wording() {
         for (text, go_text) in [
             (
                 "cannot listen: Address already in use (os error 98)",
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_printed_as_go_prints_them() {
+    fn durations_are_formatted_as_in_go() {
         for (nanos, text) in [
             (0, "0s"),
             (1, "1ns"),
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_read_as_go_reads_them() {
+    fn durations_are_parsed_as_in_go() {
         for (text, nanos) in [
             ("0", 0),
             ("+5s", 5_000_000_000),
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_duration_is_told_in_the_words_of_go() {
+    fn invalid_duration_errors_match_go_messages() {
         for (text, words) in [
             ("", "time: invalid duration \"\""),
             ("x", "time: invalid duration \"x\""),
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_may_be_written_in_every_base() {
+    fn integers_accept_go_base_prefixes_and_underscores() {
         for (text, number) in
             [("10", 10), ("0x1F", 31), ("0o17", 15), ("017", 15), ("0b11", 3), ("1_000", 1000)]
         {

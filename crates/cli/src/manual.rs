@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_means_something_to_man_is_printed_as_it_is() {
+    fn roff_special_characters_are_escaped() {
         assert_eq!(escaped(".a\\b-c\"d"), "\\&.a\\eb\\-c\\(dqd");
         assert_eq!(escaped("'a'"), "\\&'a'");
     }

@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_told_in_the_words_of_etcd() {
+    fn invalid_url_errors_match_etcd_messages() {
         for (text, words) in [
             ("foo", "URL scheme must be http, https, unix, or unixs: foo"),
             ("", "URL scheme must be http, https, unix, or unixs: "),
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn host_and_port_come_apart() {
+    fn url_is_split_into_host_and_port() {
         let url = Url::parse(" HTTP://[::1]:2379 ").unwrap();
         assert_eq!((url.host(), url.port(), url.as_str()), ("::1", "2379", "http://[::1]:2379"));
         assert_eq!(url.bind_address(), Some("[::1]:2379".parse().unwrap()));
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unix_url_names_a_file() {
+    fn unix_url_has_a_socket_path() {
         let path = |text: &str| Url::parse(text).unwrap().socket_path();
         assert_eq!(path("unix:///run/etcd.sock"), Some(PathBuf::from("/run/etcd.sock")));
         assert_eq!(path("unix://localhost:2379"), Some(PathBuf::from("localhost:2379")));
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_sorted_and_names_each_once() {
+    fn url_list_is_sorted_and_deduplicated() {
         let urls = Url::parse_list("http://b:1, http://a:1,http://b:1").unwrap();
         assert_eq!(join(&urls), "http://a:1,http://b:1");
         assert_eq!(

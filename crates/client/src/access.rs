@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_setting_of_tls_turns_it_on() {
+    fn any_tls_setting_enables_tls() {
         let ca = TlsInfo { trusted_ca_file: Some("ca".into()), ..TlsInfo::default() };
         let cert = TlsInfo { cert_file: Some("cert".into()), ..TlsInfo::default() };
         assert!(!ClientConfig::default().is_secure());

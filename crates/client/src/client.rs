@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_expired_certificate_is_not_blamed_on_the_ca_file() {
+    fn expired_certificate_hint_mentions_dates_not_ca() {
         let hint = |error| hint_for(&io::Error::other(rustls::Error::InvalidCertificate(error)));
         let time = rustls::pki_types::UnixTime::now();
         let expired = CertificateError::ExpiredContext { time, not_after: time };
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_token_that_came_with_tls_is_not_sent_without_it() {
+    async fn token_obtained_over_tls_is_not_sent_in_plaintext() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoints = vec![format!("http://{}", listener.local_addr().unwrap())];
         let access = ClientConfig { endpoints, skip_verify: true, ..ClientConfig::default() };

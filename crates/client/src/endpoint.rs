@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scheme_decides_about_tls_and_without_one_the_settings_do() {
+    fn url_scheme_overrides_tls_settings() {
         for secure in [false, true] {
             assert_eq!(Endpoint::parse("http://a:1/path", secure), tcp("a:1", false));
             assert_eq!(Endpoint::parse("https://[::1]:1", secure), tcp("[::1]:1", true));
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistyped_endpoint_is_refused_and_not_used_without_tls() {
+    fn malformed_endpoint_is_rejected() {
         assert_eq!(Endpoint::parse("HTTPS://a:1", false), tcp("a:1", true));
         for right in ["a:1", "https://[::1]:1/", "unix:///run/etcd", "unixs:etcd.sock"] {
             assert_eq!(Endpoint::check(right), Ok(()), "{right}");

@@ -120,13 +120,13 @@ mod tests {
     }
 
     #[test]
-    fn another_member_is_tried_after_a_learner() {
+    fn learner_rejection_maps_to_unavailable() {
         let refusal = Status::failed_precondition("etcdserver: rpc not supported for learner");
         assert!(matches!(refusal.into(), Error::Unavailable(_)));
     }
 
     #[test]
-    fn a_watch_that_is_canceled_for_a_missing_permission_is_not_tried_again() {
+    fn watch_cancel_reason_maps_to_error_kind() {
         let denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
         let expected = Error::PermissionDenied("etcdserver: permission denied".to_owned());
         assert_eq!(Error::from_cancel_reason(denied), expected);

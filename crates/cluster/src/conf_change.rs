@@ -209,7 +209,7 @@ mod tests {
 
     /// The expected results, and the order of the checks, match etcd 3.7.1.
     #[test]
-    fn a_change_counts_by_etcds_rules_in_etcds_order() {
+    fn conf_changes_are_validated_in_the_same_order_as_in_etcd() {
         use MembershipError::{
             IdExists, IdNotFound, IdRemoved, NotLearner, PeerUrlExists, TooManyLearners,
         };
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stops_an_etcd_is_no_refusal() {
+    fn conf_change_that_would_crash_etcd_is_reported_as_malformed() {
         for (kind, id, context) in [
             (AddNode, 4, ""),
             (AddNode, 4, "no JSON"),
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_learner_is_not_one_too_many() {
+    fn first_learner_is_within_the_learner_limit() {
         let mut cluster = cluster();
         cluster.members.remove(&2);
         let learner = change(AddLearnerNode, 4, r#"{"id":4,"peerURLs":null,"isLearner":true}"#);
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_followed_through_a_log_and_what_was_refused_there_is_passed() {
+    fn replay_applies_valid_conf_changes_and_skips_rejected_ones() {
         let entry = |index, change: ConfChange| Entry {
             term: 1,
             index,

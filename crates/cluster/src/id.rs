@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn default_ids_are_those_of_etcd() {
+    fn default_ids_match_etcd() {
         let member = member_id(&["http://localhost:2380".to_owned()], "etcd-cluster");
         assert_eq!(format!("{member:x}"), "8e9e05c52164694d");
         assert_eq!(format!("{:x}", cluster_id(&[member])), "cdf818194e3a8c32");

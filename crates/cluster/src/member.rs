@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_reads_and_writes_as_etcds_json() {
+    fn member_round_trips_through_etcd_json() {
         let member = Member {
             id: 10276657743932975437,
             peer_urls: vec!["http://localhost:2380".to_owned()],

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn one_place_has_many_spellings() {
+    fn equivalent_urls_compare_equal() {
         for (left, right) in [
             ("http://127.0.0.1:1", "http://localhost:1"),
             ("http://[::1]:1", "http://[0:0::1]:1"),
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_without_an_address_is_given_up_before_the_deadline() {
+    fn unresolvable_name_fails_before_the_deadline() {
         let deadline = Instant::now() + RETRY_INTERVAL / 2;
         // The invalid port makes the lookup fail without contacting a name server.
         let error = resolve("http://a:x", deadline).expect_err("the address is invalid");
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_is_told_in_the_words_of_etcd() {
+    fn url_mismatch_is_reported_with_etcd_messages() {
         for (ours, theirs, expected) in [
             (
                 &["http://127.0.0.1:1"][..],

@@ -279,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_schemas_version_is_the_clusters_once_all_members_were_seen() {
+    fn storage_version_follows_the_cluster_version() {
         let mut cluster = Cluster::default();
         for (version, storage) in
             [("", ""), ("3.0.0", "3.5.0"), ("3.6.0", "3.6.0"), ("3.7.0", "3.7.0")]
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn the_row_of_a_cancelled_downgrade_names_no_target() {
+    fn cancelled_downgrade_row_has_an_empty_target() {
         let mut cluster = Cluster::default();
         let rows = cluster.set_downgrade(false, "3.6.0".to_owned());
         let row = Bytes::from_static(br#"{"target-version":"","enabled":false}"#);
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_stops_an_etcd_is_not_taken_for_none() {
+    fn malformed_cluster_rows_fail_the_restore() {
         let restore = |table: Table, key: &'static str, value: &'static str| {
             let row = (Bytes::from_static(key.as_bytes()), Bytes::from_static(value.as_bytes()));
             Cluster::restore(|requested| {
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alarm_is_raised_and_cleared_once() {
+    fn alarm_activation_and_deactivation_are_idempotent() {
         let mut cluster = Cluster::default();
         assert_eq!(cluster.activate(1, 1).len(), 1);
         assert!(cluster.activate(1, 1).is_empty());

@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_stand_where_an_etcd_looks_for_them() {
+    fn members_are_encoded_at_the_etcd_v2_store_paths() {
         let url = |port: u16| vec![format!("http://127.0.0.1:{port}")];
         let voter = Member {
             id: 0x1a,

@@ -181,20 +181,20 @@ mod tests {
     }
 
     #[test]
-    fn the_own_version_is_that_of_etcd_without_its_patch() {
+    fn own_version_is_the_etcd_version_without_the_patch() {
         assert_eq!(version(ETCD_VERSION).without_patch(), OWN);
         assert_eq!(OWN.short(), API_VERSION);
     }
 
     #[test]
-    fn only_the_version_of_an_older_etcd_is_held() {
+    fn only_an_older_etcd_version_is_held() {
         let found = [0, 4, 5, 6, 7]
             .map(|minor| held_version(Version::from_minor(minor)).map(|held| held.minor));
         assert_eq!(found, [None, Some(5), Some(5), Some(6), None]);
     }
 
     #[test]
-    fn a_server_is_no_part_of_a_newer_cluster() {
+    fn newer_cluster_version_is_incompatible() {
         for older in ["3.7.0", "3.7.0-rc.1", "3.6.9", "2.3.0"] {
             assert!(check_compatible(version(older)).is_ok(), "{older}");
         }
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_needs_two_numbers_and_its_patch_does_not_count() {
+    fn downgrade_target_needs_major_and_minor_and_ignores_the_patch() {
         for good in ["3.6.0", "3.6", "3.6.9", "3.6.0-rc.1", "3.6.0+build-5", "03.06.00"] {
             assert_eq!(Version::parse_target(good), Some(version("3.6.0")), "{good}");
         }
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_takes_the_version_of_its_oldest_member_and_never_a_lower_one() {
+    fn cluster_version_follows_the_oldest_member_and_never_decreases() {
         let decide = |cluster: Option<&str>, oldest: &str| {
             decide(cluster.map(version), Some(version(oldest)), None)
         };
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn while_a_member_cannot_be_asked_only_a_first_version_is_set() {
+    fn only_an_initial_version_is_set_while_a_member_is_unreachable() {
         assert_eq!(decide(None, None, None), Decision::Set(MIN_CLUSTER));
         assert_eq!(decide(Some(version("3.0.0")), None, None), Decision::Keep);
         let target = Some(version("3.6.0"));
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_downgrade_goes_down_one_version_from_the_members_and_the_clusters() {
+    fn downgrade_lowers_the_cluster_version_by_one_minor_only() {
         let decide = |cluster: &str, target: &str| {
             decide(Some(version(cluster)), Some(version("3.7.1")), Some(version(target)))
         };

@@ -20,7 +20,7 @@ fn cluster(voters: &[u64], learners: &[u64]) -> Cluster {
 }
 
 #[test]
-fn a_sole_voter_may_have_learners_but_no_other_voter() {
+fn sole_voter_may_have_learners_but_no_other_voter() {
     assert!(cluster(&[2], &[]).has_sole_voter(2));
     assert!(cluster(&[2], &[1, 3]).has_sole_voter(2));
     assert!(!cluster(&[2], &[1]).has_sole_voter(1));
@@ -29,7 +29,7 @@ fn a_sole_voter_may_have_learners_but_no_other_voter() {
 }
 
 #[test]
-fn published_attributes_are_stored_and_listed_unless_the_member_has_left() {
+fn published_attributes_are_stored_only_for_existing_members() {
     let mut cluster = cluster(&[], &[2]);
     let rows = cluster.set_attributes(2, "b".to_owned(), urls("http://b:1"));
     assert_eq!(rows, [cluster.members[&2].row()]);
@@ -49,7 +49,7 @@ fn versions_are_compared_as_numbers() {
 }
 
 #[test]
-fn during_a_downgrade_only_a_cluster_of_the_next_version_can_be_joined() {
+fn during_a_downgrade_only_a_cluster_of_the_next_version_is_joinable() {
     let (first, last) = joinable_versions(true).into_inner();
     assert_eq!((first.previous_minor(), last.previous_minor()), (OWN, OWN));
     let older = Version::parse("3.5.0").expect("a version");
@@ -59,7 +59,7 @@ fn during_a_downgrade_only_a_cluster_of_the_next_version_can_be_joined() {
 }
 
 #[test]
-fn a_member_is_found_by_the_text_of_its_urls_and_then_by_their_addresses() {
+fn member_is_matched_by_url_text_and_then_by_resolved_address() {
     let a = urls("http://a.invalid:1");
     let b = urls("http://b.invalid:1");
     assert_eq!(position(&[&a, &b], &b), Some(1), "no name is looked up");
@@ -74,7 +74,7 @@ fn a_member_is_found_by_the_text_of_its_urls_and_then_by_their_addresses() {
 }
 
 #[test]
-fn the_password_for_discovery_is_not_printed() {
+fn discovery_password_is_redacted_in_debug_output() {
     let discovery = Discovery {
         endpoints: urls("http://d:1"),
         dial_timeout: Duration::ZERO,

@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn beta_gates_are_on_and_alpha_gates_off_but_for_the_check_of_compactions() {
+    fn only_beta_gates_and_compact_hash_check_are_on_by_default() {
         let gates = FeatureGates::default();
         for gate in GATES {
             let enabled = gate.is_beta() || gate.name() == "CompactHashCheck";
@@ -133,20 +133,20 @@ mod tests {
     }
 
     #[test]
-    fn a_gate_named_by_itself_wins_over_its_stage() {
+    fn explicit_gate_overrides_all_alpha() {
         let gates = FeatureGates::default().with("PriorityRequest=false, AllAlpha=true").unwrap();
         assert!(gates.is_on(Gate::LeaseCheckpoint));
         assert!(!gates.is_on(Gate::PriorityRequest));
     }
 
     #[test]
-    fn a_stage_switches_no_gate_that_etcd_lacks() {
+    fn all_alpha_and_all_beta_do_not_affect_etched_only_gates() {
         let gates = FeatureGates::default().with("AllAlpha=true,AllBeta=false").unwrap();
         assert!(gates.is_on(Gate::FastFailover) && !gates.is_on(Gate::AvoidLeadership));
     }
 
     #[test]
-    fn a_bad_list_is_told_in_the_words_of_etcd() {
+    fn invalid_gate_list_is_rejected_with_etcd_messages() {
         for (list, words) in [
             ("Foo=true", "unrecognized feature gate: Foo"),
             ("LeaseCheckpoint", "missing bool value for LeaseCheckpoint"),

@@ -344,7 +344,7 @@ mod tests {
 
     /// Each line of the file contains a document and the result of parsing it with etcd's library.
     #[test]
-    fn documents_mean_what_they_mean_to_etcd() {
+    fn documents_are_parsed_as_in_etcd() {
         let mut failures = Vec::new();
         for line in include_str!("../tests/yaml_facts.tsv").lines() {
             let (document, expected) = line.split_once('\t').unwrap();
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_the_same_in_every_encoding_that_editors_write() {
+    fn utf_8_and_utf_16_files_parse_identically() {
         let plain = "name: a\r\ndata-dir:\tb\r\n";
         let expected = map([("name", text("a")), ("data-dir", text("b"))]);
         let marked = format!("\u{feff}{plain}");
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_found_whatever_their_case_and_the_last_one_counts() {
+    fn keys_are_case_insensitive_and_the_last_duplicate_wins() {
         let node = parse("Name: a\nname: b\nname: c\nDATA-DIR: d\non: e\n").unwrap();
         let values_of = |key| node.get_all(key).cloned().collect::<Vec<_>>();
         assert_eq!(values_of("name"), [text("a"), text("c")]);
@@ -387,14 +387,14 @@ mod tests {
     }
 
     #[test]
-    fn json_is_yaml() {
+    fn json_is_parsed_as_yaml() {
         let node = parse("\u{feff}{\"name\": \"a\",\n\t\"log-outputs\": [\"x\", \"y\"]}").unwrap();
         let list = Node::List(vec![text("x"), text("y")]);
         assert_eq!(node, map([("name", text("a")), ("log-outputs", list)]));
     }
 
     #[test]
-    fn merged_maps_bring_their_entries() {
+    fn merge_keys_combine_maps() {
         let node = parse("a: &a {x: 1m, v: 2m}\nb: &b {x: 3m, w: 4m}\nc: {<<: [*a, *b], v: 5m}\n");
         let merged = map([("x", text("1m")), ("v", text("5m")), ("w", text("4m"))]);
         assert_eq!(node.unwrap().get_all("c").next(), Some(&merged));
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases_stand_for_what_they_name_but_not_without_end() {
+    fn aliases_are_expanded_up_to_a_limit() {
         let node = parse("a: &x {b: 1}\nc: *x\n").unwrap();
         assert_eq!(node.get_all("c").next(), node.get_all("a").next());
         let mut bomb = String::from("a0: &a0 [x, x, x, x, x, x, x, x, x]\n");
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_yaml_is_refused_with_its_place() {
+    fn syntax_error_reports_its_line() {
         assert!(parse("a: [\n").unwrap_err().contains("line"));
     }
 }

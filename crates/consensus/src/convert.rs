@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn raft_never_sees_the_bytes_of_a_change_and_gives_them_back_unchanged() {
+    fn conf_change_data_is_hidden_from_raft_and_round_trips() {
         for kind in [
             ConfChangeKind::AddNode,
             ConfChangeKind::RemoveNode,
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_conf_change_keeps_its_type_on_the_wire_even_when_it_is_zero() {
+    fn conf_change_encodes_its_type_even_when_zero() {
         let change = ConfChange {
             id: 0,
             kind: ConfChangeKind::AddNode,
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_that_etcd_passes_over_does_not_make_a_change_unreadable() {
+    fn conf_change_decoding_skips_fields_that_etcd_ignores() {
         let change = ConfChange::decode(Bytes::from_static(b"\x0a\x01x\x18\x05\x20\x07"));
         let change = change.expect("the change decodes as in etcd");
         assert_eq!((change.id, change.node_id, change.context.len()), (0, 5, 0));
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_is_kept_from_raft_and_a_learner_gets_its_other_number() {
+    fn update_node_is_hidden_from_raft_and_add_learner_is_mapped() {
         let change =
             |kind| ConfChange { id: 1, kind, node_id: 2, context: Bytes::new() }.for_raft();
         assert!(change(ConfChangeKind::UpdateNode).is_none());

@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn the_term_before_the_first_entry_is_known() {
+    fn term_before_the_first_entry_is_available() {
         let log = log();
         assert_eq!(log.term(4), Ok(1));
         assert_eq!(log.term(5), Ok(2));
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_of_a_smaller_index_replaces_the_rest() {
+    fn append_at_an_earlier_index_truncates_the_tail() {
         let mut log = log();
         log.append([entry(7, 3)]);
         assert_eq!(log.last_index(), Ok(7));
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn trimming_keeps_what_is_not_applied() {
+    fn trim_keeps_unapplied_entries() {
         let mut log = log();
         log.trim(7, 0, None);
         assert_eq!((log.first_index(), log.last_index()), (Ok(8), Ok(9)));
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn at_least_one_entry_comes_back_whatever_the_size_limit() {
+    fn entries_returns_at_least_one_entry_despite_the_size_limit() {
         let log = log();
         let entries = log
             .entries(5, 9, Some(1), GetEntriesContext::empty(false))
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_just_fit_the_size_limit_come_back() {
+    fn entries_that_exactly_fit_the_size_limit_are_returned() {
         let two_entries = 2 * (10 + ENTRY_OVERHEAD);
         let count_within = |limit| {
             log().entries(5, 9, limit, GetEntriesContext::empty(false)).map(|entries| entries.len())
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_given_once_if_the_log_continues_it_and_it_was_not_withdrawn() {
+    fn snapshot_is_returned_once_unless_stale_or_removed() {
         let is_offered = |index, withdraw: fn(&mut Log)| {
             let mut log = log();
             let mut snapshot = Snapshot::default();
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_kept_for_a_follower_only_while_they_are_all_there_and_within_the_limit() {
+    fn follower_backlog_is_retained_only_if_complete_and_within_the_limit() {
         let mut log = log();
         let backlog_start =
             |log: &Log, matched| log.backlog_after(matched).map(|retained| retained.above);
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_a_snapshot_under_way_stays() {
+    fn trim_keeps_entries_after_an_in_flight_snapshot() {
         let mut log = log();
         log.trim(9, 0, Some(RetainedEntries { above: 7, bytes_max: 100 }));
         assert_eq!(log.first_index(), Ok(8));

@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn members_stand_in_hexadecimal_and_votes_say_for_whom() {
+    fn raft_log_lines_use_hex_ids_and_etcd_wording() {
         let logged = Arc::default();
         let log = Logger::root_typed(Collect(Arc::clone(&logged)), slog::o!());
         let other = 0x1733_d441_949a_edd3_u64;

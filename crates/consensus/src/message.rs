@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_term_of_a_votes_commit_index_travels_in_a_field_that_etcd_ignores() {
+    fn commit_term_of_a_vote_is_carried_in_a_field_that_etcd_ignores() {
         use eraftpb::MessageType as Type;
         for (msg_type, fields) in [
             (Type::MsgRequestVote, (4, 0)),
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_entry_reads_back() {
+    fn every_entry_kind_round_trips() {
         for kind in [EntryKind::Normal, EntryKind::ConfChange, EntryKind::ConfChangeV2] {
             let entry = Entry { term: 2, index: 3, kind, data: "data".into() };
             assert_eq!(entry_from_wire(entry_to_wire(entry.clone())), Some(entry));

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_answer_to_this_member_since_its_start_ends_a_read() {
+    fn read_context_from_another_member_or_boot_is_ignored() {
         let mut reads = ReadContexts::new(1, 7);
         context(&mut reads);
         let local_context = context(&mut reads);
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn postponed_reads_are_bounded_and_end_with_the_term() {
+    fn postponed_reads_are_bounded_and_dropped_on_a_term_change() {
         let mut reads = ReadContexts::new(1, 7);
         for (term, remaining) in [(0, POSTPONED_MAX), (3, 0)] {
             (0..=POSTPONED_MAX).for_each(|_| reads.postpone(eraftpb::Message::default()));

@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_append_is_dropped_only_before_later_entries_for_the_same_follower() {
+    fn empty_append_is_dropped_only_if_followed_by_entries_for_the_same_follower() {
         use MessageType::{MsgAppend, MsgHeartbeat};
         assert_eq!(sent(&[(MsgAppend, 2, 5, 0), (MsgAppend, 2, 5, 1)]), [1]);
         assert_eq!(sent(&[(MsgAppend, 2, 5, 1), (MsgAppend, 2, 6, 0)]), [0, 1]);

@@ -85,13 +85,13 @@ mod tests {
     }
 
     #[test]
-    fn a_member_without_a_term_gets_the_first_one() {
+    fn force_new_cluster_on_an_empty_log_uses_term_1() {
         let (entries, state) = force_new_cluster(1, &[], Bytes::new(), HardState::default());
         assert_eq!((entries[0].term, state.term), (1, 1));
     }
 
     #[test]
-    fn entries_after_the_commit_index_stay_only_while_the_member_is_the_sole_voter() {
+    fn uncommitted_entries_are_kept_only_while_the_member_is_the_sole_voter() {
         // Entry 3 is the last entry known to be committed. The entry at index `joins` adds a second voter.
         let kept_entries = |is_sole_voter: bool, joins: u64| {
             let mut start = InitialState {
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn the_others_are_removed_and_the_member_itself_is_there() {
+    fn force_new_cluster_removes_other_members_and_adds_the_local_one() {
         use ConfChangeKind::{AddNode, RemoveNode};
         assert_eq!(changes(2, &[1, 2, 3]), [(RemoveNode, 1), (RemoveNode, 3)]);
         assert_eq!(changes(7, &[1, 2]), [(AddNode, 7), (RemoveNode, 1), (RemoveNode, 2)]);

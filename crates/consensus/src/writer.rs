@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_is_opened_where_enough_entries_follow_or_else_at_its_beginning() {
+    fn wal_opens_at_a_snapshot_that_keeps_enough_entries_or_at_the_oldest() {
         let mark = |index| SnapshotMark { index, term: 1, conf_state: None };
         let mark_index = |applied, catch_up_entries| {
             let found =

@@ -9,7 +9,7 @@ use etched_proto::raftpb::{self, MessageType};
 use support::{ELECTION_TICKS, Group, Member, config, filter_by_type};
 
 #[test]
-fn a_leader_sends_before_its_own_sync_and_applies_after_it() {
+fn leader_sends_before_its_own_fsync_and_applies_after_it() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(1).disk_works = false;
     group.propose(1, "a");
@@ -24,7 +24,7 @@ fn a_leader_sends_before_its_own_sync_and_applies_after_it() {
 }
 
 #[test]
-fn batches_form_while_the_disk_works_and_one_answer_covers_them() {
+fn appends_queued_during_an_fsync_are_merged_and_persisted_together() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(1).disk_works = false;
     for text in ["a", "b", "c"] {
@@ -43,7 +43,7 @@ fn batches_form_while_the_disk_works_and_one_answer_covers_them() {
 }
 
 #[test]
-fn answers_to_appends_and_votes_wait_for_the_disk() {
+fn append_and_vote_responses_wait_for_fsync() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(2).disk_works = false;
     group.propose(1, "a");
@@ -66,7 +66,7 @@ fn answers_to_appends_and_votes_wait_for_the_disk() {
 }
 
 #[test]
-fn heartbeats_are_answered_while_entries_wait_for_the_disk() {
+fn heartbeat_responses_do_not_wait_for_unpersisted_entries() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(2).disk_works = false;
     group.propose(1, "a");
@@ -84,7 +84,7 @@ fn heartbeats_are_answered_while_entries_wait_for_the_disk() {
 }
 
 #[test]
-fn heartbeats_are_not_answered_while_a_term_waits_for_the_disk() {
+fn heartbeat_responses_wait_for_an_unpersisted_term() {
     let mut group = Group::new(&[1, 2, 3]);
     group.partitioned.insert(2);
     group.at(1).node.campaign().unwrap();
@@ -105,7 +105,7 @@ fn heartbeats_are_not_answered_while_a_term_waits_for_the_disk() {
 /// Each heartbeat response triggers another append, which the follower must not acknowledge until the entries are on
 /// disk.
 #[test]
-fn a_follower_whose_disk_hangs_does_not_pile_up_answers_and_still_says_how_far_it_is() {
+fn stalled_follower_queues_only_one_response_per_append() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(2).disk_works = false;
     group.propose(1, "a");
@@ -126,7 +126,7 @@ fn a_follower_whose_disk_hangs_does_not_pile_up_answers_and_still_says_how_far_i
 }
 
 #[test]
-fn a_member_whose_new_term_waits_for_the_disk_keeps_the_last_read_it_has_to_acknowledge() {
+fn member_with_an_unpersisted_term_acks_only_the_latest_read_context() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.partitioned.insert(3);
     group.at(2).disk_works = false;
@@ -150,7 +150,7 @@ fn a_member_whose_new_term_waits_for_the_disk_keeps_the_last_read_it_has_to_ackn
 
 /// If the voter sent messages before its term is on disk, it could lead the same term a second time after a crash.
 #[test]
-fn a_sole_voter_with_a_learner_says_nothing_in_a_term_that_is_not_on_disk() {
+fn sole_voter_sends_nothing_to_its_learner_until_its_term_is_persisted() {
     let mut group = Group::default();
     for id in [1, 2] {
         group.members.insert(id, Member::new(id, &[1], &[2]));
@@ -164,7 +164,7 @@ fn a_sole_voter_with_a_learner_says_nothing_in_a_term_that_is_not_on_disk() {
 
 /// raft-rs asserts that a member's whole log is persisted when it becomes leader.
 #[test]
-fn a_member_that_becomes_the_sole_voter_leads_only_when_all_is_on_disk() {
+fn new_sole_voter_leads_only_after_its_log_is_persisted() {
     let mut group = Group::led_by(1, &[1, 2]);
     let remove = ConfChange {
         id: 1,
@@ -204,7 +204,7 @@ fn a_member_that_becomes_the_sole_voter_leads_only_when_all_is_on_disk() {
 /// If the member kept raising its term, it would send those terms once its disk recovers, and depose the current
 /// leader.
 #[test]
-fn a_member_whose_disk_hangs_raises_its_term_once() {
+fn member_with_a_hanging_disk_raises_its_term_only_once() {
     let mut group = Group::new(&[1, 2, 3]);
     let without_pre_vote = Config { pre_vote: false, ..config(1) };
     group.members.insert(1, Member::from_config(&without_pre_vote, &[1, 2, 3], &[]));
@@ -223,7 +223,7 @@ fn a_member_whose_disk_hangs_raises_its_term_once() {
 /// An entry is overwritten and then appended again. Between these two writes, the disk holds a different entry at that
 /// index, which would survive a crash.
 #[test]
-fn an_entry_that_was_replaced_and_came_back_is_on_disk_only_when_it_is_there_again() {
+fn overwritten_and_reappended_entry_is_applied_only_after_its_second_write() {
     let mut group = Group::new(&[1, 2, 3]);
     group.at(1).disk_works = false;
     let entry = |index, term| raftpb::Entry {
@@ -261,7 +261,7 @@ fn an_entry_that_was_replaced_and_came_back_is_on_disk_only_when_it_is_there_aga
 }
 
 #[test]
-fn a_leader_whose_disk_hangs_hands_over() {
+fn leader_with_a_hanging_disk_transfers_leadership() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(1).disk_works = false;
     group.propose(1, "a");
@@ -284,7 +284,7 @@ fn a_leader_whose_disk_hangs_hands_over() {
 }
 
 #[test]
-fn a_leader_stays_while_all_disks_are_slow() {
+fn leader_stays_while_all_disks_are_slow() {
     // Each fsync takes two seconds. The followers' fsyncs finish `ahead` ticks before the leader's.
     for ahead in [0, 5, 15, 19] {
         let mut group = Group::led_by(1, &[1, 2, 3]);
@@ -304,7 +304,7 @@ fn a_leader_stays_while_all_disks_are_slow() {
 }
 
 #[test]
-fn a_leader_stays_while_its_appends_wait_behind_a_slow_sync() {
+fn leader_stays_while_its_appends_queue_behind_a_slow_fsync() {
     // Each fsync takes three seconds, and covers only the appends issued before it started.
     let mut group = Group::led_by(1, &[1, 2, 3]);
     let mut syncing = [None; 3];
@@ -325,7 +325,7 @@ fn a_leader_stays_while_its_appends_wait_behind_a_slow_sync() {
 }
 
 #[test]
-fn a_leader_whose_disk_hangs_and_whom_nobody_relieves_stops_its_heartbeats_and_follows() {
+fn leader_with_a_hanging_disk_steps_down_if_the_transfer_fails() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(1).disk_works = false;
     group.propose(1, "a");
@@ -346,7 +346,7 @@ fn a_leader_whose_disk_hangs_and_whom_nobody_relieves_stops_its_heartbeats_and_f
 }
 
 #[test]
-fn a_member_without_ticks_knows_how_long_its_disk_has_been_waited_for() {
+fn disk_wait_time_advances_without_ticks() {
     let mut member = Member::new(1, &[1], &[]);
     member.disk_works = false;
     member.node.set_time(DISK_STALL_MAX);
@@ -357,7 +357,7 @@ fn a_member_without_ticks_knows_how_long_its_disk_has_been_waited_for() {
 }
 
 #[test]
-fn a_follower_whose_disk_hangs_still_forwards_proposals_and_reads() {
+fn follower_with_a_hanging_disk_still_forwards_proposals_and_reads() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(2).disk_works = false;
     group.propose(1, "a");
@@ -370,7 +370,7 @@ fn a_follower_whose_disk_hangs_still_forwards_proposals_and_reads() {
 }
 
 #[test]
-fn a_late_append_does_not_lower_the_answer_that_waits_for_the_disk() {
+fn late_duplicate_append_does_not_lower_the_pending_ack() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(2).disk_works = false;
     for text in ["a", "b"] {
@@ -388,7 +388,7 @@ fn a_late_append_does_not_lower_the_answer_that_waits_for_the_disk() {
 }
 
 #[test]
-fn a_leader_whose_disk_hangs_asks_an_active_voter_each_time() {
+fn each_leader_disk_stall_requests_a_transfer_to_an_active_voter() {
     let voters = [1, 2, 3];
     let learners = [4];
     let members = [1, 2, 3, 4].map(|id| (id, Member::new(id, &voters, &learners)));
@@ -423,7 +423,7 @@ fn message_to_1(kind: MessageType, from: u64, term: u64) -> raftpb::Message {
 }
 
 #[test]
-fn the_time_that_a_member_waits_for_its_disk_counts_towards_its_next_election() {
+fn disk_wait_counts_toward_the_election_timeout() {
     let mut group = Group::new(&[1, 2, 3]);
     group.at(1).disk_works = false;
     group.at(1).node.step(message_to_1(MessageType::MsgHeartbeat, 2, 5)).unwrap();
@@ -437,7 +437,7 @@ fn the_time_that_a_member_waits_for_its_disk_counts_towards_its_next_election() 
 }
 
 #[test]
-fn a_term_that_is_not_even_given_to_the_disk_makes_no_leader() {
+fn candidate_does_not_lead_before_its_term_is_submitted_to_the_disk() {
     let mut sole = Member::new(1, &[1], &[2]);
     sole.node.step(message_to_1(MessageType::MsgHeartbeat, 2, 5)).unwrap();
     sole.node.campaign().unwrap();
@@ -449,7 +449,7 @@ fn a_term_that_is_not_even_given_to_the_disk_makes_no_leader() {
 }
 
 #[test]
-fn a_late_pre_vote_makes_no_sole_voter_lead_whose_entries_wait_for_the_disk() {
+fn late_pre_vote_does_not_elect_a_sole_voter_with_unpersisted_entries() {
     let members = [1, 2, 3].map(|id| (id, Member::new(id, &[1, 2], &[3])));
     let mut group = Group { members: members.into(), ..Group::default() };
     group.at(2).node.campaign().unwrap();
@@ -467,7 +467,7 @@ fn a_late_pre_vote_makes_no_sole_voter_lead_whose_entries_wait_for_the_disk() {
 }
 
 #[test]
-fn members_elect_a_leader_although_each_sync_takes_longer_than_the_election_timeout() {
+fn election_succeeds_with_fsyncs_longer_than_the_election_timeout() {
     for sync_ticks in ELECTION_TICKS..3 * ELECTION_TICKS {
         let mut group = Group::new(&[1, 2, 3]);
         let mut waited = [0; 3];
@@ -490,7 +490,7 @@ fn members_elect_a_leader_although_each_sync_takes_longer_than_the_election_time
 }
 
 #[test]
-fn a_candidate_whose_disk_has_hung_waits_two_more_election_timeouts_for_its_votes() {
+fn disk_stall_extends_a_campaign_by_at_most_two_election_timeouts() {
     let config = Config { pre_vote: false, ..config(1) };
     let ticks_until_next_term = |sync_ticks| {
         let mut member = Member::from_config(&config, &[1, 2, 3], &[]);
@@ -511,7 +511,7 @@ fn a_candidate_whose_disk_has_hung_waits_two_more_election_timeouts_for_its_vote
 }
 
 #[test]
-fn a_leader_stays_if_its_followers_are_silent_during_equally_slow_syncs() {
+fn leader_stays_if_followers_are_silent_during_equally_slow_fsyncs() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(1).disk_works = false;
     for _ in 0..5 {
@@ -530,7 +530,7 @@ fn a_leader_stays_if_its_followers_are_silent_during_equally_slow_syncs() {
 }
 
 #[test]
-fn only_slow_syncs_keep_a_leader_that_is_cut_off_and_only_for_two_more_timeouts() {
+fn slow_fsyncs_delay_step_down_of_a_partitioned_leader_by_two_timeouts() {
     for (sync_ticks, expected) in [(2, 0), (3, 2 * ELECTION_TICKS), (40, 2 * ELECTION_TICKS)] {
         let mut group = Group::led_by(1, &[1, 2, 3]);
         let mut overdue = 0;

@@ -39,7 +39,7 @@ impl Subscriber for Lines {
 }
 
 #[test]
-fn a_start_an_election_and_changes_of_the_members_are_logged() {
+fn start_election_and_membership_changes_are_logged() {
     let lines = Lines::default();
     tracing::subscriber::with_default(lines.clone(), || {
         let mut member = Member::new(10, &[11, 10], &[]);

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn the_secret_of_an_address_works_once() {
+    fn one_time_secret_can_be_exchanged_only_once() {
         let access = SessionAuth::new().unwrap();
         let secret = access.one_time_secret();
         assert_eq!(access.exchange("wrong"), None);
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn other_hosts_and_other_origins_are_refused() {
+    fn foreign_hosts_and_origins_are_rejected() {
         for (host, is_allowed) in [
             ("127.0.0.1:8000", true),
             ("localhost:9000", true),

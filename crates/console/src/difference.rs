@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changed_lines_are_marked_and_distant_equal_ones_left_out() {
+    fn diff_marks_changed_lines_and_omits_distant_context() {
         let old = (0..20).map(|line| format!("{line}\n")).collect::<String>();
         let new = old.replace("10\n", "ten\n");
         let lines = difference(&old, &new).lines;
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_that_the_usual_format_hides_is_shown_in_another_one() {
+    fn diff_switches_format_when_default_format_hides_change() {
         assert_eq!(
             diff_lines_of_values(br#"{"a":1}"#, br#"{"a": 1}"#),
             [r#"-{"a":1}"#, r#"+{"a": 1}"#]
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_far_inside_a_large_value_is_shown() {
+    fn diff_shows_change_deep_inside_large_value() {
         let long = "é".repeat(1 << 18);
         let short = "é".repeat(CONTEXT_BYTES / 2);
         let [old, new] = ["a", "bc"].map(|word| format!("{long}{word}{long}"));
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn large_texts_without_a_common_line_end_in_time() {
+    fn diff_of_large_unrelated_texts_is_truncated() {
         let text =
             |word: &str| (0..6_000).map(|line| format!("{word}{line}\n")).collect::<String>();
         assert!(difference(&text("a"), &text("b")).is_cut);

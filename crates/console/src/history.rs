@@ -289,7 +289,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_search_looks_at_the_oldest_revision_and_at_all_of_a_short_time() {
+    fn probes_include_oldest_revision_and_cover_short_ranges_fully() {
         assert!(probes(7, 7).is_empty());
         assert!(probes(7, 7 + PROBES).into_iter().eq((7..7 + PROBES).rev()));
         let samples = probes(7, 1_000_000);

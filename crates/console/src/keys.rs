@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_ends_with_the_next_separator() {
+    fn directory_of_key_ends_at_next_separator() {
         let directory = |key: &'static [u8], length, separator: &str| {
             directory_of(&Bytes::from_static(key), length, separator.as_bytes())
         };

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resources_are_yaml_and_both_sides_of_a_difference_have_one_format() {
+    fn resources_render_as_yaml_and_diff_sides_share_a_format() {
         let resource = br#"{"apiVersion":"v1","kind":"Widget"}"#;
         assert_eq!(readable(resource), "apiVersion: v1\nkind: Widget\n");
         assert_eq!(readable(b"red"), "red");

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_revision_is_told_only_with_its_last_fragment() {
+    fn revision_advances_only_on_last_fragment() {
         for (fragment, changes) in [(true, 6), (false, 7)] {
             let kv = Some(KeyValue { mod_revision: 7, ..KeyValue::default() });
             let events = vec![Event { kv, ..Event::default() }];

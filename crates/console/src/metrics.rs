@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_histogram_of_syncs_is_found_among_the_metrics() {
+    fn wal_fsync_histogram_is_parsed_from_metrics() {
         let page = "# TYPE etcd_disk_wal_fsync_duration_seconds histogram\n\
                     etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.001\"} 5\n\
                     etcd_disk_wal_fsync_duration_seconds_bucket{le=\"+Inf\"} 1.2e+06\n\

@@ -261,7 +261,7 @@ mod tests {
 
     /// The HTML must list every script, or the browser would discover and load them sequentially.
     #[test]
-    fn the_page_names_all_scripts() {
+    fn html_lists_all_scripts() {
         let [(_, _, html), ..] = super::FILES;
         let scripts = super::FILES.iter().filter(|(_, kind, _)| *kind == super::SCRIPT);
         for (path, ..) in scripts {
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn the_scripts_were_compiled_after_the_last_change() {
+    fn compiled_scripts_are_up_to_date() {
         let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("page");
         let files = std::fs::read_dir(&page).unwrap().map(|entry| entry.unwrap().path());
         let mut sources: Vec<_> =

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_has_the_last_row_of_each_key_that_is_not_deleted() {
+    fn sorter_keeps_latest_row_per_key_and_drops_deleted_keys() {
         let mut sorter = Sorter::new().unwrap();
         let mut expected = BTreeMap::new();
         for step in 0..500_u32 {

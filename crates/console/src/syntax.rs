@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_edit_that_breaks_the_syntax_gets_a_warning() {
+    fn syntax_warning_appears_only_when_edit_breaks_syntax() {
         for (key, old, new, expected) in [
             ("k", Some("{\"a\":1}"), "{\"a\":1,}", Some("JSON")),
             ("k", Some("{\"a\":1}"), "[]", None),

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_found_by_their_keys() {
+    fn rows_are_looked_up_by_key() {
         let mut table = TableWriter::new().unwrap();
         for (key, row) in [("b", "1"), ("d", ""), ("d", "3"), ("f", "4")] {
             table.push(key.as_bytes(), row.as_bytes()).unwrap();

@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn json_keeps_its_order_its_numbers_and_its_texts() {
+    fn json_formatting_preserves_order_numbers_and_strings() {
         let json = r#"{"b":12345678901234567890123,"a":[1.50,{"x":"\u00e9\n"}],"c":{},"d":[]}"#;
         let pretty = Tree::from_json(json).unwrap().to_json();
         let expected = "{\n  \"b\": 12345678901234567890123,\n  \"a\": [\n    1.50,\n    {\n      \"x\": \"é\\n\"\n    }\n  ],\n  \"c\": {},\n  \"d\": []\n}\n";
@@ -298,14 +298,14 @@ mod tests {
     }
 
     #[test]
-    fn yaml_has_the_layout_of_kubectl() {
+    fn yaml_layout_matches_kubectl() {
         let json = r#"{"kind":"Pod","spec":{"containers":[{"name":"a","args":["x","z"]},{"name":"b"}],"none":[]},"list":[[1,2]]}"#;
         let expected = "kind: Pod\nspec:\n  containers:\n  - name: a\n    args:\n    - x\n    - z\n  - name: b\n  none: []\nlist:\n- - 1\n  - 2\n";
         assert_eq!(yaml(json), expected);
     }
 
     #[test]
-    fn yaml_quotes_texts_that_would_be_read_as_something_else() {
+    fn yaml_quotes_ambiguous_strings() {
         for text in
             ["true", "No", "1.5", "a: b", "a #b", "- a", "", " a", "2026-01-01", "a:", "\u{202e}a"]
         {
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_with_several_lines_are_blocks() {
+    fn multiline_strings_render_as_yaml_blocks() {
         assert_eq!(yaml(r#"{"a":"x\n y\n"}"#), "a: |\n  x\n   y\n");
         assert_eq!(yaml(r#"{"a":{"b":"x\n\ny"}}"#), "a:\n  b: |-\n    x\n\n    y\n");
         assert_eq!(yaml(r#"{"a":"x\ny\n\n"}"#), "a: |+\n  x\n  y\n\n");
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_nested_too_deep_is_no_tree() {
+    fn too_deeply_nested_json_is_rejected() {
         let nested = |depth: usize| "[".repeat(depth) + &"]".repeat(depth);
         assert!(Tree::from_json(&nested(100)).is_some());
         assert!(Tree::from_json(&nested(100_000)).is_none());

@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_shown_as_what_it_is() {
+    fn view_detects_value_format() {
         assert_eq!(
             rendered_as(b"{\"a\":1}", None),
             (Format::Json, "{\n  \"a\": 1\n}\n".to_owned())
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_value_is_cut_until_all_of_it_is_wanted() {
+    fn long_value_is_truncated_unless_requested_in_full() {
         let value = "é".repeat(1 << 20);
         let truncated = view(value.as_bytes(), None, Extent::default());
         assert!(truncated.is_cut && !truncated.is_exact && truncated.text.len() == TEXT_BYTES_MAX);
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_does_not_grow_without_limit_by_its_indents() {
+    fn indented_output_size_is_bounded() {
         let value = format!("{}{}1{}", "[".repeat(120), "1,".repeat(100_000), "]".repeat(120));
         for format in [Format::Json, Format::Yaml] {
             let whole = Extent { whole: true, ..Extent::default() };
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_custom_resource_is_yaml_and_json_with_very_many_items_is_text() {
+    fn custom_resource_renders_as_yaml_and_huge_json_as_text() {
         let resource = br#"{"apiVersion":"v1","kind":"Widget"}"#;
         assert_eq!(rendered_as(resource, None).1, "apiVersion: v1\nkind: Widget\n");
         assert_eq!(
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_manager_has_made_the_last_change() {
+    fn last_change_uses_newest_managed_fields_entry() {
         let value = br#"{"metadata":{"managedFields":[
             {"manager":"kubectl-edit","time":"2026-03-01T10:00:00Z"},
             {"manager":"kubectl-create","time":"2026-02-01T10:00:00Z"}]}}"#;

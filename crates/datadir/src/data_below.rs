@@ -48,14 +48,14 @@ mod tests {
     }
 
     #[test]
-    fn a_store_in_a_folder_of_an_empty_data_directory_is_named() {
+    fn empty_data_dir_with_store_in_subdirectory_is_rejected() {
         let refused = check(&disk(&["/data/backups"]), Path::new("/data"))
             .expect_err("a subdirectory contains data");
         assert!(refused.to_string().contains("--data-dir=/data/default"), "{refused}");
     }
 
     #[test]
-    fn stores_elsewhere_do_not_matter() {
+    fn unrelated_stores_do_not_fail_the_check() {
         for dir in ["/data/default", "/data/new", "/other"] {
             check(&disk(&[]), Path::new(dir)).expect(dir);
         }

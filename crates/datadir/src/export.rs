@@ -531,7 +531,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batches_are_bounded_and_leave_nothing_out() {
+    fn batches_are_bounded_and_cover_all_entries() {
         let entry = |index, bytes: usize| Entry {
             index,
             term: 1,

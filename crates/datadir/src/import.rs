@@ -353,7 +353,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_version_is_lowered_only_when_it_is_above_this_servers() {
+    fn cluster_version_3_8_is_clamped_to_3_7() {
         assert_eq!(clamp_version("3.8.0".into()), "3.7.0");
         for unchanged in ["3.7.0", "3.6.0", "3.9.0", "none"] {
             assert_eq!(clamp_version(unchanged.into()), unchanged);
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_is_bounded_by_its_bytes_and_by_its_rows() {
+    fn import_commits_are_bounded_by_bytes_and_rows() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let FillLimits { commit_bytes, commit_rows, .. } = FillLimits::SMALL;
         let options = Options { fill: FillLimits::SMALL, ..Options::default() };
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn an_index_that_becomes_too_large_is_dropped_but_the_import_continues() {
+    fn import_drops_oversized_index_and_continues() {
         let default_limit = FillLimits::SMALL.index_bytes;
         for (records, max_bytes, keeps_index) in
             [(3, default_limit, true), (1000, default_limit, false), (1000, 1 << 20, true)]

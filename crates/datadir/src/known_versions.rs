@@ -15,7 +15,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_that_are_known_are_those_of_four_releases() {
+    fn versions_3_5_to_3_8_are_supported() {
         for (version, name) in
             [("3.5.0", "3.5"), ("3.6", "3.6"), ("3.7.0", "3.7"), ("3.8.0", "3.8")]
         {

@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn members_wait_for_each_other_and_are_the_cluster_in_the_order_of_their_coming() {
+    fn members_wait_for_a_full_cluster_ordered_by_registration() {
         let store = FakeStore::with("3");
         let late = async {
             sleep(Duration::from_secs(600)).await;
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_learns_whether_it_has_registered_before() {
+    fn discovery_reports_whether_the_member_was_already_registered() {
         let store = FakeStore::with("2");
         store.borrow_mut().put("/_etcd/registry/t/members/2", "m2=http://127.0.0.1:2");
         for expected in [false, true] {
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_size_that_is_none_is_refused() {
+    fn invalid_or_missing_cluster_size_is_rejected() {
         for (size, refused) in [
             ("0", JoinError::BadSizeKey),
             ("-1", JoinError::BadSizeKey),
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_fails_is_asked_again_ever_more_rarely() {
+    fn failed_requests_are_retried_with_exponential_backoff() {
         run(async {
             let store = FakeStore::with("1");
             let started_at = Instant::now();
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_member_is_left_out_or_refused() {
+    fn invalid_member_entries_are_skipped_or_rejected() {
         let store = FakeStore::with("2");
         store.borrow_mut().put("/_etcd/registry/t/members/a", "no member");
         store.borrow_mut().put("/_etcd/registry/t/members/b", "name=no-url");
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_a_token_are_those_of_etcd() {
+    fn registry_keys_match_etcd() {
         let keys = RegistryKeys::new("/a//b/../c/./", 0xab);
         assert_eq!(keys.size, "/_etcd/registry/a/c/_config/size");
         assert_eq!(keys.own_key, "/_etcd/registry/a/c/members/ab");

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_endpoint_that_never_answers_keeps_no_other_from_being_asked() {
+    async fn unresponsive_endpoint_fails_over_to_the_next() {
         let (silent, accepted) = silent_server().await;
         let (healthy, requests) = responding_server("0", "").await;
         let mut registry = registry(&[&silent, &healthy]);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_endpoint_without_a_leader_is_not_asked_first_for_ever() {
+    async fn leaderless_endpoint_is_not_tried_first_again() {
         let (leaderless, leaderless_requests) =
             responding_server("14", "etcdserver: no leader").await;
         let (healthy, requests) = responding_server("0", "").await;
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refusal_is_final_and_an_old_token_is_dropped() {
+    async fn auth_errors_are_not_retried_and_drop_a_stale_token() {
         let (healthy, requests) = responding_server("0", "").await;
         for (status, reason, kept) in [
             ("7", "etcdserver: permission denied", true),

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_search_list_counts_and_without_one_the_domain_of_the_host() {
+    fn last_search_list_wins_and_defaults_to_the_host_domain() {
         for (text, expected) in [
             ("", vec!["a.host.test.", "a."]),
             ("search one two.\n", vec!["a.one.", "a.two.", "a."]),
@@ -176,13 +176,13 @@ mod tests {
     }
 
     #[test]
-    fn each_name_of_an_address_in_the_hosts_file_counts() {
+    fn hosts_file_returns_all_names_of_an_address() {
         let hosts = "192.0.2.1 a\tb # c\n192.0.2.10 d\n#192.0.2.1 e\n\n  192.0.2.1 f\r\n";
         assert_eq!(Hosts(hosts.to_owned()).names([192, 0, 2, 1].into()), ["a", "b", "f"]);
     }
 
     #[test]
-    fn a_host_has_the_address_of_each_line_that_lists_it() {
+    fn hosts_file_returns_all_addresses_of_a_name() {
         let hosts = Hosts("192.0.2.1 b A.test # c\n#192.0.2.2 a.test\n::1\ta.test.\n".to_owned());
         let expected = [IpAddr::from([192, 0, 2, 1]), Ipv6Addr::LOCALHOST.into()];
         assert_eq!(hosts.addresses("a.test."), expected);

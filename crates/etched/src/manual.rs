@@ -58,7 +58,7 @@ mod tests {
     use etched_config::flags::{self, Group};
 
     #[test]
-    fn each_flag_of_the_help_has_an_entry_with_its_default() {
+    fn man_page_lists_every_flag_with_its_default() {
         let page = etched();
         for flag in flags::all().filter(|flag| flag.group != Group::Ignored) {
             let word = format!("\n\\fB\\-\\-{}\\fR\n", flag.name.replace('-', "\\-"));

@@ -76,7 +76,7 @@ mod tests {
     use etched_config::values::Values;
 
     #[test]
-    fn a_member_in_a_program_has_the_defaults_of_the_command() {
+    fn library_defaults_match_command_line_defaults() {
         let values = Values::default();
         let logging = settings::logging(&values).expect("the defaults");
         let command = Settings::new(&values, logging).expect("the defaults").config;
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_names_one_gate_leaves_the_others_at_their_defaults() {
+    fn setting_one_feature_gate_keeps_the_other_defaults() {
         let gate = |name, enabled| Feature { name, beta: false, enabled };
         let mut config =
             Config { features: vec![gate("LeaseCheckpoint", true)], ..Config::default() };

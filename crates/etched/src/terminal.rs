@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_programs_say_of_a_terminal_that_they_read_counts() {
+    fn term_and_ci_variables_decide_interactivity() {
         for (term, ci, expected) in [
             ("xterm-256color", "", true),
             ("xterm", "false", true),

@@ -29,7 +29,7 @@ fn log(output: &Output) -> Vec<Value> {
 }
 
 #[test]
-fn an_argument_that_cannot_be_read_is_answered_with_the_usage() {
+fn unknown_flag_prints_the_usage_and_exits_with_2() {
     let output = run(&["--nosuch"], &[]);
     assert_eq!(output.status.code(), Some(2));
     let stderr = text(&output.stderr);
@@ -38,7 +38,7 @@ fn an_argument_that_cannot_be_read_is_answered_with_the_usage() {
 }
 
 #[test]
-fn the_version_is_printed_in_lines_that_scripts_know() {
+fn version_output_has_the_same_fields_as_etcd() {
     let output = run(&["--version"], &[]);
     assert_eq!(output.status.code(), Some(0));
     let lines = text(&output.stdout);
@@ -63,7 +63,7 @@ fn help_goes_to_stdout_and_the_usage_to_stderr() {
 }
 
 #[test]
-fn a_negative_retention_is_refused() {
+fn negative_compaction_retention_is_rejected() {
     // In this case, etcd crashes with a nil pointer dereference.
     let output = run(&["--auto-compaction-retention=-5m"], &[]);
     assert_eq!(output.status.code(), Some(1));
@@ -74,7 +74,7 @@ fn a_negative_retention_is_refused() {
 }
 
 #[test]
-fn arguments_and_variables_replace_the_defaults_of_an_image() {
+fn flags_and_variables_override_container_image_defaults() {
     let default = ("ETCHED_DEFAULT_ELECTION_TIMEOUT", "1");
     let cases: [(&[_], &[_], _); 3] = [
         (&[], &[default], "--election-timeout[1ms]"),
@@ -90,7 +90,7 @@ fn arguments_and_variables_replace_the_defaults_of_an_image() {
 }
 
 #[test]
-fn variables_set_flags_and_unknown_ones_are_named_without_their_value() {
+fn environment_sets_flags_and_unknown_variables_are_logged_without_values() {
     let variables = [
         ("ETCD_ELECTION_TIMEOUT", "1"),
         ("ETCD_SECRET", "hidden"),
@@ -115,7 +115,7 @@ fn variables_set_flags_and_unknown_ones_are_named_without_their_value() {
 }
 
 #[test]
-fn a_missing_file_with_the_password_of_root_is_named() {
+fn missing_root_password_file_is_named_in_the_error() {
     let output = run(&[], &[("ETCD_ROOT_PASSWORD_FILE", "no/such/file")]);
     assert_eq!(output.status.code(), Some(1));
     let reason =
@@ -124,7 +124,7 @@ fn a_missing_file_with_the_password_of_root_is_named() {
 }
 
 #[test]
-fn secrets_among_the_arguments_are_not_logged() {
+fn secret_arguments_are_redacted_in_the_log() {
     let output = run(
         &["--discovery-password=hidden", "--discovery-user", "root:hidden", "--election-timeout=1"],
         &[],
@@ -138,7 +138,7 @@ fn secrets_among_the_arguments_are_not_logged() {
 }
 
 #[test]
-fn nothing_starts_from_a_restore_that_has_not_ended() {
+fn start_is_rejected_after_an_unfinished_restore() {
     let directory = tempfile::tempdir().expect("a temporary folder");
     let unfinished = directory.path().join("member.restore");
     std::fs::create_dir(&unfinished).expect("a temporary folder");

@@ -38,7 +38,7 @@ fn directory_with(name: &str, content: &[u8]) -> (tempfile::TempDir, PathBuf) {
 }
 
 #[test]
-fn a_restored_directory_has_the_hash_that_etcd_said() {
+fn restored_directory_has_the_same_hash_as_etcd() {
     let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
     said(&directory, "snapshot restore snapshot --data-dir data");
     assert_eq!(said(&directory, "hashkv data/member/snap/db"), HASH);
@@ -55,7 +55,7 @@ fn a_restored_directory_has_the_hash_that_etcd_said() {
 }
 
 #[test]
-fn snapshots_of_older_releases_are_restored_with_the_hash_that_etcd_said() {
+fn snapshots_of_older_etcd_releases_restore_with_the_same_hash() {
     let of_3_5 = include_bytes!("../../bolt/tests/fixtures/etcd-3.5.35.snapshot");
     let of_3_6 = include_bytes!("../../bolt/tests/fixtures/etcd-3.6.16.snapshot");
     for (snapshot, hash) in [(&of_3_5[..], "1518002149, 10, 5\n"), (of_3_6, "264231349, 10, 5\n")] {
@@ -66,7 +66,7 @@ fn snapshots_of_older_releases_are_restored_with_the_hash_that_etcd_said() {
 }
 
 #[test]
-fn an_empty_file_is_no_snapshot() {
+fn restore_rejects_an_empty_file() {
     let (_kept, directory) = directory_with("empty", b"");
     for more in ["", " --skip-hash-check"] {
         let line = format!("snapshot restore empty --data-dir data{more}");
@@ -79,7 +79,7 @@ fn an_empty_file_is_no_snapshot() {
 }
 
 #[test]
-fn a_restore_takes_the_place_of_what_a_killed_one_left() {
+fn restore_replaces_the_leftovers_of_a_killed_restore() {
     let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
     let left = directory.join("data").join("member.restore").join("snap");
     std::fs::create_dir_all(&left).unwrap();
@@ -90,7 +90,7 @@ fn a_restore_takes_the_place_of_what_a_killed_one_left() {
 }
 
 #[test]
-fn a_restore_beside_one_that_is_at_work_is_refused_and_takes_nothing_from_it() {
+fn restore_is_rejected_while_another_is_in_progress() {
     let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
     let half = directory.join("data").join("member.restore").join("snap").join("db");
     std::fs::create_dir_all(half.parent().unwrap()).unwrap();
@@ -106,7 +106,7 @@ fn a_restore_beside_one_that_is_at_work_is_refused_and_takes_nothing_from_it() {
 }
 
 #[test]
-fn of_restores_into_one_directory_at_once_one_succeeds_and_is_whole() {
+fn exactly_one_of_concurrent_restores_succeeds() {
     let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
     let restores: Vec<_> = (0..4)
         .map(|_| {
@@ -123,7 +123,7 @@ fn of_restores_into_one_directory_at_once_one_succeeds_and_is_whole() {
 }
 
 #[test]
-fn the_default_place_of_the_log_may_be_spelled_out_and_others_inside_are_refused() {
+fn restore_accepts_the_default_wal_dir_and_rejects_overlapping_ones() {
     let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
     std::fs::create_dir(directory.join("real")).unwrap();
     std::os::unix::fs::symlink("real", directory.join("link")).unwrap();
@@ -150,7 +150,7 @@ fn the_default_place_of_the_log_may_be_spelled_out_and_others_inside_are_refused
 }
 
 #[test]
-fn a_restore_that_fails_leaves_nothing_and_the_next_one_works() {
+fn failed_restore_leaves_no_files_and_can_be_retried() {
     let mut damaged = SNAPSHOT.to_vec();
     let at = damaged.windows(9).position(|bytes| bytes == [b'z'; 9]).unwrap();
     // Corrupt the page number in the first page of the leaf that holds the keys.
@@ -172,7 +172,7 @@ fn a_restore_that_fails_leaves_nothing_and_the_next_one_works() {
 }
 
 #[test]
-fn a_changed_value_that_only_the_hash_shows_is_not_restored() {
+fn restore_rejects_a_snapshot_with_a_hash_mismatch() {
     let mut damaged = SNAPSHOT.to_vec();
     let at = damaged.windows(9).position(|bytes| bytes == [b'z'; 9]).unwrap();
     damaged[at] = b'y';
@@ -195,7 +195,7 @@ fn on_terminal(directory: &Path, line: &str) -> Option<String> {
 }
 
 #[test]
-fn long_work_shows_a_bar_on_a_terminal_and_nowhere_else() {
+fn progress_bar_is_shown_only_on_a_terminal() {
     let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
     let restored = run(&directory, "snapshot restore snapshot --data-dir data");
     assert!(restored.status.success());
@@ -208,7 +208,7 @@ fn long_work_shows_a_bar_on_a_terminal_and_nowhere_else() {
     ] {
         let Some(shown) = on_terminal(&directory, line) else {
             // Write to stdout directly, because the test harness captures the output of `println!`.
-            let report = b"\n--- SKIP: long_work_shows_a_bar_on_a_terminal: [needs script]\n";
+            let report = b"\n--- SKIP: progress_bar_is_shown_only_on_a_terminal: [needs script]\n";
             std::io::stdout().write_all(report).unwrap();
             break;
         };
@@ -226,7 +226,7 @@ fn long_work_shows_a_bar_on_a_terminal_and_nowhere_else() {
 }
 
 #[test]
-fn a_missing_store_is_named_and_a_snapshot_is_hashed() {
+fn missing_store_is_reported_and_hashkv_accepts_a_snapshot() {
     let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
     assert_eq!(
         refused(&directory, "hashkv missing"),
@@ -241,7 +241,7 @@ fn a_missing_store_is_named_and_a_snapshot_is_hashed() {
 }
 
 #[test]
-fn a_directory_goes_back_to_etcd_with_the_same_hash_and_the_source_stays() {
+fn migrate_to_etcd_preserves_the_hash_and_the_source() {
     let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
     said(&directory, "snapshot restore snapshot --data-dir data");
     let store = directory.join("data/member/snap/db");
@@ -264,7 +264,7 @@ fn a_directory_goes_back_to_etcd_with_the_same_hash_and_the_source_stays() {
 }
 
 #[test]
-fn what_goes_back_must_not_lie_in_what_is_made() {
+fn migrate_rejects_nested_data_dir_and_out_dir() {
     let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
     said(&directory, "snapshot restore snapshot --data-dir out/member.restore");
     let store = directory.join("out/member.restore/member/snap/db");
@@ -281,7 +281,7 @@ fn what_goes_back_must_not_lie_in_what_is_made() {
 }
 
 #[test]
-fn what_cannot_go_back_is_said_in_one_line_and_leaves_nothing() {
+fn failed_migration_prints_one_line_and_leaves_no_output() {
     let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
     said(&directory, "snapshot restore snapshot --data-dir data");
     said(&directory, "migrate --to etcd --data-dir data --out-dir etcd");
@@ -301,7 +301,7 @@ fn what_cannot_go_back_is_said_in_one_line_and_leaves_nothing() {
 }
 
 #[test]
-fn a_defragmentation_does_not_make_the_store_of_a_killed_server_restorable() {
+fn defrag_does_not_make_the_store_of_a_killed_server_restorable() {
     let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
     said(&directory, "snapshot restore snapshot --data-dir data");
     let restore = "snapshot restore data/member/snap/db --skip-hash-check --data-dir";
@@ -319,7 +319,7 @@ fn a_defragmentation_does_not_make_the_store_of_a_killed_server_restorable() {
 }
 
 #[test]
-fn a_member_with_a_recorded_fault_goes_back_only_after_a_recovery() {
+fn migrate_rejects_a_member_with_a_fault_marker_until_recovered() {
     for marker in ["member/outvoted", "member/damage", "member/wal/lost-entries"] {
         let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
         said(&directory, "snapshot restore snapshot --data-dir data");
@@ -334,7 +334,7 @@ fn a_member_with_a_recorded_fault_goes_back_only_after_a_recovery() {
 }
 
 #[test]
-fn the_way_back_compares_the_database_with_the_configured_quota() {
+fn migrate_compares_the_database_size_with_the_configured_quota() {
     let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
     said(&directory, "snapshot restore snapshot --data-dir data");
     std::fs::write(directory.join("small"), "ETCD_QUOTA_BACKEND_BYTES=4096").unwrap();
@@ -348,7 +348,7 @@ fn the_way_back_compares_the_database_with_the_configured_quota() {
 }
 
 #[test]
-fn a_recovery_heeds_the_faults_that_a_member_has_recorded() {
+fn recover_takes_fault_markers_into_account() {
     let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
     for name in ["one", "two"] {
         said(&directory, &format!("snapshot restore snapshot --data-dir {name}"));
@@ -361,7 +361,7 @@ fn a_recovery_heeds_the_faults_that_a_member_has_recorded() {
 }
 
 #[test]
-fn a_sound_store_goes_back_although_a_read_has_failed_once() {
+fn migrate_accepts_an_intact_store_after_a_transient_read_failure() {
     let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
     said(&directory, "snapshot restore snapshot --data-dir data");
     let marker = directory.join("data/member/damage");

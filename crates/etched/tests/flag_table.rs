@@ -53,7 +53,7 @@ fn kind_of(flag: &Flag) -> String {
 }
 
 #[test]
-fn the_table_has_exactly_the_flags_of_etcd_and_those_of_the_audit_log() {
+fn flag_table_has_exactly_the_etcd_and_audit_log_flags() {
     let of_etcd = || flags::all().filter(|flag| flag.group != Group::Audit);
     let ours: BTreeSet<_> = of_etcd().map(|flag| flag.name).collect();
     let theirs: BTreeSet<_> = facts().iter().map(|fact| fact.name).collect();
@@ -62,7 +62,7 @@ fn the_table_has_exactly_the_flags_of_etcd_and_those_of_the_audit_log() {
 }
 
 #[test]
-fn every_flag_has_the_type_the_default_and_the_key_of_etcd() {
+fn flag_types_defaults_and_config_keys_match_etcd() {
     for fact in facts() {
         let flag = flags::find(fact.name).unwrap();
         assert_eq!(kind_of(flag), fact.takes, "{}", fact.name);
@@ -73,7 +73,7 @@ fn every_flag_has_the_type_the_default_and_the_key_of_etcd() {
 }
 
 #[test]
-fn every_flag_has_the_variable_of_etcd() {
+fn flag_environment_variables_match_etcd() {
     // The naming rule gives `--version` a variable too, but that variable is removed from the environment. Dots in flag
     // names are preserved.
     for fact in facts().iter().filter(|fact| fact.variable.starts_with("ETCD_")) {
@@ -82,7 +82,7 @@ fn every_flag_has_the_variable_of_etcd() {
 }
 
 #[test]
-fn every_flag_in_help_says_what_it_is_for() {
+fn every_flag_has_a_description_in_the_help() {
     let help = etched::help::flags();
     for flag in flags::all().filter(|flag| flag.group != Group::Ignored) {
         assert!(help.contains(&format!("  --{}", flag.name)), "{}", flag.name);

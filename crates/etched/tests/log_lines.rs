@@ -24,7 +24,7 @@ fn json(events: impl FnOnce()) -> Vec<Value> {
 }
 
 #[test]
-fn a_line_has_etcds_keys_in_etcds_order() {
+fn json_line_has_the_etcd_keys_in_order() {
     let lines = lines(Level::Info, Format::Json, || {
         warn!("member-id" = "8e9e05c52164694d", took = ?std::time::Duration::from_millis(5), "slow");
     });
@@ -43,7 +43,7 @@ fn a_line_has_etcds_keys_in_etcds_order() {
 }
 
 #[test]
-fn values_keep_their_kind() {
+fn field_values_keep_their_json_types() {
     let urls = vec!["http://a:1".to_owned(), "http://b:1 \"x\"".to_owned()];
     let lines = json(|| {
         error!(
@@ -63,7 +63,7 @@ fn values_keep_their_kind() {
 }
 
 #[test]
-fn fields_that_come_as_json_stand_by_themselves() {
+fn json_fields_are_flattened_into_the_line() {
     let lines = json(|| warn!(before = 1, fields = r#""a":[2],"b":"c""#, "many"));
     assert_eq!(
         (&lines[0]["before"], &lines[0]["a"][0], &lines[0]["b"]),
@@ -72,7 +72,7 @@ fn fields_that_come_as_json_stand_by_themselves() {
 }
 
 #[test]
-fn what_the_system_says_is_in_the_words_of_go() {
+fn os_errors_use_go_wording() {
     let lines = json(|| {
         let error = std::io::Error::from_raw_os_error(98);
         warn!(%error, reason = format!("cannot listen: {error}"), "failed");
@@ -82,7 +82,7 @@ fn what_the_system_says_is_in_the_words_of_go() {
 }
 
 #[test]
-fn a_written_out_target_is_the_logger() {
+fn explicit_target_becomes_the_logger_field() {
     let lines = json(|| {
         error!(target: "raft", "became leader");
         error!("plain");
@@ -92,14 +92,14 @@ fn a_written_out_target_is_the_logger() {
 }
 
 #[test]
-fn an_error_can_be_fatal() {
+fn error_event_can_have_the_fatal_level() {
     let lines = json(|| error!(level = "fatal", error = "why", "discovery failed"));
     assert_eq!(lines[0]["level"], "fatal");
     assert_eq!(lines[0]["error"], "why");
 }
 
 #[test]
-fn lines_below_the_level_are_left_out() {
+fn lines_below_the_log_level_are_dropped() {
     let events = || {
         warn!("warn");
         error!("error");
@@ -111,7 +111,7 @@ fn lines_below_the_level_are_left_out() {
 }
 
 #[test]
-fn other_crates_are_heard_from_warnings_on() {
+fn third_party_crates_log_only_warnings_and_above() {
     // This test is compiled as a separate crate, so its events are filtered like those of a third-party crate.
     let lines = json(|| {
         debug!("debug");
@@ -126,7 +126,7 @@ fn other_crates_are_heard_from_warnings_on() {
 }
 
 #[test]
-fn console_lines_are_for_people() {
+fn console_format_is_tab_separated() {
     let lines = lines(Level::Info, Format::Console, || {
         warn!(target: "raft", count = 1, urls = ?["a", "b"], "with fields");
         warn!("without");
@@ -139,7 +139,7 @@ fn console_lines_are_for_people() {
 }
 
 #[test]
-fn a_flood_is_thinned_out() {
+fn repeated_messages_are_sampled() {
     let lines = json(|| {
         for number in 0..100_000 {
             warn!(number, "again");

@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn the_flags_and_the_default_endpoint_are_those_of_etcdctl() {
+    fn flags_and_default_endpoint_match_etcdctl() {
         assert_eq!(parse_line("").unwrap().endpoints, ["127.0.0.1:2379"]);
         let access =
             parse_line("--endpoints a:1,b:2 --user root:a:b --command-timeout 1m").unwrap();
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_refused_with_the_name_of_its_flag() {
+    fn invalid_flag_error_names_the_flag() {
         for (line, flag) in [
             ("--user root", "--user"),
             ("--endpoints htps://a:1", "--endpoints"),

@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_status_says_that_a_store_is_no_snapshot() {
+    fn snapshot_status_on_store_file_suggests_snapshot_save() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let words = ["snapshot", "status", file.path().to_str().unwrap()].map(str::to_owned);
         for (magic, is_store) in [("redb", true), ("else", false)] {
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_found_by_the_beginning_of_its_name() {
+    fn command_is_matched_by_name_prefix() {
         let version = run_line("vers").unwrap();
         let prefix = format!(
             "etchedutl version: {}\nAPI version: 3.7\netched version: ",
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_may_precede_the_names_of_commands() {
+    fn flags_may_precede_command_names() {
         for (line, command, rest) in [
             ("--data-dir d snapshot restore f", "snapshot restore", "--data-dir d f"),
             ("snapshot --name status restore f", "snapshot restore", "--name status f"),
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn each_command_has_a_description_and_examples_whose_flags_it_takes() {
+    fn every_command_has_description_and_valid_examples() {
         let mut commands = vec![(&ROOT, String::new())];
         while let Some((command, name)) = commands.pop() {
             let below = |below: &'static Command| (below, format!("{name} {}", below.name()));
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_there_is_said_with_etcdutls_exit_code() {
+    fn usage_errors_use_etcdutl_exit_codes() {
         for (line, code, text) in [
             ("nope", 1, "Error: unknown command \"nope\" for \"etchedutl\"\n"),
             ("migrate", 4, "Error: migrate needs one of --check, --from URLS or --to etcd;"),

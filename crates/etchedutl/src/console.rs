@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_changes_nothing_unless_a_flag_allows_it() {
+    fn console_is_read_only_without_write_flag() {
         let settings = parse_line("--endpoints a:1,b:2 --port 8000").unwrap();
         assert_eq!(settings.access.endpoints, ["a:1", "b:2"]);
         assert!(!settings.may_write && settings.port == 8000);

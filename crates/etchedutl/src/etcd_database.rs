@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_database_that_is_moved_into_place_during_the_copy_is_kept() {
+    fn defrag_keeps_database_replaced_during_copy() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("db");
         let file = File::create(&path).unwrap();
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_database_that_another_process_has_opened_meanwhile_is_not_replaced() {
+    fn defrag_does_not_replace_database_opened_during_copy() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("db");
         let mut bytes = Vec::new();

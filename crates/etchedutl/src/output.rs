@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_short() {
+    fn format_size_uses_si_units() {
         for (bytes, text) in [
             (0, "0 B"),
             (999, "999 B"),
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn every_format_is_that_of_etcdutl() {
+    fn output_formats_match_etcdutl() {
         let status = Status {
             hash: 0xce1d_9327,
             revision: 20013,

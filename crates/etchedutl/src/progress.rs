@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bar_is_as_full_as_the_work_is_done() {
+    fn progress_bar_fills_proportionally() {
         let second = Duration::from_secs(1);
         assert_eq!(bar((0, 0), second), "\r1 s");
         assert_eq!(bar((0, 7), second), format!("\r[{}]   0 %, 1 s", "-".repeat(30)));

@@ -88,7 +88,7 @@ fn escaped(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_markdown_reference_lists_exit_codes_commands_and_flags() {
+    fn markdown_reference_lists_exit_codes_commands_and_flags() {
         let page = crate::commands::run(&["man", "--markdown"].map(str::to_owned)).unwrap();
         for part in ["\n| 128 | ", "\n### snapshot restore\n", "\n| `--keep-daily` | `30` | "] {
             assert!(page.contains(part), "{part}");

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_metric_has_one_head_and_none_without_a_sample() {
+    fn family_header_is_written_once_and_only_with_samples() {
         let mut text = String::new();
         Family::new(&mut text, "unused", "gauge", "Nothing.");
         let mut family = Family::new(&mut text, "calls", "counter", "Calls.");
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_histogram_ends_with_a_bucket_for_all_values() {
+    fn histogram_ends_with_an_inf_bucket() {
         let mut text = String::new();
         Family::new(&mut text, "t", "histogram", "Times.").histogram(
             "to=\"a\"",

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failpoint_is_set_counted_and_removed() {
+    fn failpoint_can_be_set_counted_and_removed() {
         let registry = Registry::new();
         assert_eq!(send_request(&registry, "PUT", "/beforeCommit", "panic").0, 204);
         assert_eq!(registry.lock().next_action(Failpoint::BeforeCommit), Some(Action::Panic));
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_has_all_failpoints_with_their_terms() {
+    fn list_shows_all_failpoints_with_terms() {
         let registry = Registry::new();
         assert_eq!(
             send_request(&registry, "PUT", "/failpoints", "afterCommit=off;walAfterSync=print").0,
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_name_and_invalid_terms_are_refused() {
+    fn unknown_name_and_invalid_terms_are_rejected() {
         let registry = Registry::new();
         let unknown = (400, "failpoint \"nowhere\" does not exist\n".to_owned());
         assert_eq!(send_request(&registry, "PUT", "/nowhere", "panic"), unknown);

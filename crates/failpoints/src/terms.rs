@@ -120,14 +120,14 @@ mod tests {
     }
 
     #[test]
-    fn a_term_with_a_count_is_used_up_and_the_next_one_follows() {
+    fn counted_term_is_exhausted_before_next_term() {
         let off = Some(Action::Off);
         let panic = Some(Action::Panic);
         assert_eq!(actions("2*off->1*panic(\"why\")", 4), [off, off, panic, None]);
     }
 
     #[test]
-    fn a_sleep_has_milliseconds_or_a_duration_of_go() {
+    fn sleep_accepts_milliseconds_or_go_duration() {
         for (text, millis) in [("250", 250), ("\"1.5s\"", 1500), ("\"1m0s\"", 60_000)] {
             let sleep = Action::Sleep(Duration::from_millis(millis));
             assert_eq!(actions(&format!("sleep({text})"), 1), [Some(sleep)]);
@@ -135,14 +135,14 @@ mod tests {
     }
 
     #[test]
-    fn a_percentage_holds_in_about_that_part_of_the_hits() {
+    fn percentage_term_fires_at_about_that_rate() {
         let trigger_count = |text| actions(text, 10_000).into_iter().flatten().count();
         assert_eq!((trigger_count("0.0%off"), trigger_count("100.0%off")), (0, 10_000));
         assert!((2000..3000).contains(&trigger_count("25.0%off")));
     }
 
     #[test]
-    fn other_texts_are_refused() {
+    fn invalid_terms_are_rejected() {
         for text in
             ["", "3", "3*", "break", "sleep", "sleep(\"soon\")", "panic(", "off->", "1.5*off"]
         {

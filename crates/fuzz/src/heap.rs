@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_held_at_once_counts_and_what_came_before_does_not() {
+    fn peak_counts_concurrent_allocations_and_excludes_earlier_ones() {
         let before = black_box(vec![0_u8; 1000]);
         let (kept, peak) = measure_peak(|| {
             drop(black_box(vec![1_u8; 5000]));

@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_makes_the_same_inputs_and_none_is_too_long() {
+    fn mutation_is_deterministic_and_respects_max_length() {
         let pool = vec![b"one".to_vec(), b"another 12".to_vec(), Vec::new()];
         let words = vec![b"word".to_vec()];
         let run = |seed| {

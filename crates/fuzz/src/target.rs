@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_behind_a_word_is_found_and_its_input_kept() {
+    fn fuzzer_finds_panic_triggered_by_keyword_and_saves_input() {
         let message = failure(|| {
             target("self-panic").run(|input| {
                 assert!(!input.windows(6).any(|part| part == b"needle"), "found it");
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_out_of_proportion_is_found() {
+    fn fuzzer_detects_excessive_memory_use() {
         let message = failure(|| {
             target("self-memory").memory(1000, 10).run(|input| {
                 drop(black_box(vec![0_u8; input.len() * input.len()]));
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_error_quotes_and_counts_does_not_make_it_another() {
+    fn outcome_ignores_quoted_text_and_numbers() {
         assert_eq!(outcome("line 7: no \"abc\" here"), outcome("line 12: no \"x\""));
         assert_ne!(outcome("no key"), outcome("no value"));
         assert_eq!(shape(&[5, 0]), shape(&[7, 0]));

@@ -209,12 +209,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_attached_key_costs_48_bytes_and_its_hash_entry() {
+    fn attached_key_slot_is_48_bytes() {
         assert_eq!(size_of::<Slot>(), 48);
     }
 
     #[test]
-    fn memory_of_a_burst_is_given_back() {
+    fn removing_all_keys_frees_slot_memory() {
         let mut attached = AttachedKeys::default();
         let mut chain = Chain::EMPTY;
         for number in 0..1000u32 {
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_released_slot_is_used_again() {
+    fn released_slot_is_reused() {
         let mut attached = AttachedKeys::default();
         let mut chain = Chain::EMPTY;
         for name in ["a", "b", "c"] {

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_of_several_lines_has_its_length_before_it() {
+    fn multiline_value_is_length_prefixed() {
         let mut fields = Vec::new();
         add(&mut fields, "A", b"x=y");
         add(&mut fields, "B", b"1\n2");

@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grown_file_is_set_aside_and_the_oldest_goes() {
+    fn rotation_deletes_the_oldest_backup_beyond_max_backups() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("etched.log");
         let rotation = Rotation { max_backups: Some(2), ..SMALL };
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_would_pass_the_limit_begins_a_new_file() {
+    fn line_that_would_exceed_the_size_limit_starts_a_new_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
         let mut file = RotatingFile::open(&path, SMALL, 0o666).unwrap();
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn the_settings_are_read_as_etcd_reads_them() {
+    fn rotation_config_is_parsed_as_in_etcd() {
         let default = Rotation { max_bytes: 100 << 20, ..SMALL };
         assert_eq!(Rotation::parse("{}"), Ok(default));
         let week = Some(Duration::from_secs(7 * 24 * 3600));
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_set_aside_is_compressed_and_counts_once() {
+    fn compressed_backup_counts_once_toward_max_backups() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("etched.log");
         let rotation = Rotation { max_backups: Some(2), compress: true, ..SMALL };
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn the_new_and_the_compressed_file_keep_mode_and_owner() {
+    fn new_and_compressed_files_keep_mode_and_owner() {
         for mode in [0o600, 0o664] {
             let directory = tempfile::tempdir().unwrap();
             let path = directory.path().join("log");
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_time_is_taken_for_the_time_in_a_file_name() {
+    fn only_valid_timestamps_identify_backup_files() {
         assert!(is_backup_time("1970-01-01T00-00-00.000"));
         for other in
             ["notes", "1970-01-01T00:00:00.000", "1970-01-01T00-00-00", "1970-13-01T00-00-00.000"]

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_is_thinned_out_and_a_new_second_starts_anew() {
+    fn repeated_messages_are_sampled_per_second() {
         let sampler = Sampler::new();
         let admitted =
             |now| (0..1000).filter(|_| sampler.should_log(Level::Info, "again", now)).count();

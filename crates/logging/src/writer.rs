@@ -181,7 +181,7 @@ mod tests {
 
     /// Without the queue the second line of 64 KiB would wait for the reader forever.
     #[test]
-    fn an_output_that_nobody_reads_holds_nobody_up_and_loses_what_it_cannot_keep() {
+    fn blocked_output_drops_lines_instead_of_blocking_the_caller() {
         const LINES: usize = 200;
         let (writer, reader) = to_pipe().expect("a pipe takes lines");
         let long = "x".repeat(64 << 10);
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fatal_line_and_the_end_wait_for_an_output_that_has_stalled() {
+    fn fatal_line_and_shutdown_wait_for_a_stalled_output() {
         for is_fatal in [true, false] {
             let (writer, mut reader) = to_pipe().expect("a pipe takes lines");
             writer.write(line("x".repeat(2 << 20)));
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_written_when_its_call_returns() {
+    fn line_is_written_before_the_call_returns() {
         let directory = tempfile::tempdir().expect("a folder");
         let path = directory.path().join("log");
         let sink = Sink::open(&Output::File(path.clone()), None, 0o666).expect("a file");

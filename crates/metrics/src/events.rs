@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_expire_and_the_first_leader_is_no_change() {
+    fn events_expire_and_the_first_leader_is_not_a_leader_change() {
         let events = RecentEvents::default();
         let start = Instant::now();
         events.set_crashes(vec![0, 10]);

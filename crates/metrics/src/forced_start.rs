@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_forced_start_is_a_mistake_only_if_a_quorum_was_running() {
+    fn forced_start_is_flagged_only_if_a_quorum_was_running() {
         for (voters, running, expected) in [
             (&[][..], &[2][..], false),
             (&[1], &[2], false),

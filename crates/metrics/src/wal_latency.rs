@@ -58,7 +58,7 @@ mod tests {
     use crate::recent::{AGE_MAX, SAMPLES_MAX};
 
     #[test]
-    fn a_slow_disk_shows_until_it_is_fast_again_or_idle() {
+    fn slow_fsync_is_reported_until_the_disk_is_fast_or_idle() {
         let times = WalLatency::default();
         let now = Instant::now();
         let exports = |after: Duration, line: &str| {

@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_check_of_a_source_finds_changes_without_a_revision() {
+    fn final_source_check_detects_changes_that_keep_the_revision() {
         let directory = tempfile::tempdir().expect("a temporary directory can be created");
         let loopback = || vec![Listen::plain("127.0.0.1:0")];
         let data_dir = directory.path().join("data");
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn events_of_a_split_revision_are_held_until_it_is_complete() {
+    fn fragmented_revision_is_buffered_until_complete() {
         let events_at = |revisions: &[i64]| -> Vec<Event> {
             let event = |&mod_revision: &i64| Event {
                 kv: Some(KeyValue { mod_revision, ..KeyValue::default() }),

@@ -413,7 +413,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_of_one_revision_are_numbered_and_a_gap_is_an_error() {
+    fn next_revision_increments_sub_revision_and_rejects_gaps() {
         let last = Revision { main: 7, sub: 2 };
         assert_eq!(next_revision(last, 7).ok(), Some(Revision { main: 7, sub: 3 }));
         assert_eq!(next_revision(last, 8).ok(), Some(Revision { main: 8, sub: 0 }));

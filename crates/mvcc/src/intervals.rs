@@ -83,7 +83,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_holds_what_was_added_last(
+        fn interval_set_matches_model(
             steps in prop::collection::vec((0..3, key(), prop::option::of(key())), 0..12)
         ) {
             let mut set = Intervals::default();

@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn record_is_encoded_as_the_generated_message() {
+    fn record_encoding_matches_generated_message() {
         check(Kv::default());
         check(Kv { key: b"a", ..Kv::default() });
         let long = [7; 300];
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_record_are_told_apart() {
+    fn malformed_record_fails_to_decode() {
         for bytes in [&[0xff][..], &[KEY, 5, 1], &[0x38, 1], &[VERSION, 0x80]] {
             assert_eq!(Kv::decode(bytes), None, "{bytes:?}");
         }

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_checksum_of_sections_is_that_of_their_bytes() {
+    fn combined_section_crc_matches_crc_of_all_bytes() {
         let bytes: Vec<u8> = (0..300_000_u64).map(|at| (at * at / 7) as u8).collect();
         let mut sections = Sections::default();
         let mut start = 0;

@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn macos_is_asked_for_a_finite_limit_of_files_and_never_for_a_lower_one() {
+    fn macos_open_file_limit_is_finite_and_never_lowered() {
         assert_eq!(finite_target_limit(Some(256), None), Some(OPEN_MAX));
         assert_eq!(finite_target_limit(Some(100_000), None), Some(100_000));
         assert_eq!(finite_target_limit(None, None), None);

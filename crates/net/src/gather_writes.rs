@@ -378,14 +378,14 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn the_frames_of_a_turn_leave_in_one_write() {
+    async fn frames_from_one_poll_are_sent_in_one_write() {
         let parts: Vec<Vec<u8>> = (0..100).map(|n| vec![n; 300]).collect();
         let (received, writes) = send(parts.clone(), usize::MAX, 1 << 20).await;
         assert_eq!((received, writes), (parts.concat(), 1));
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn what_the_kernel_does_not_take_at_once_arrives_in_order() {
+    async fn partial_writes_preserve_the_byte_order() {
         let parts: Vec<Vec<u8>> = (0..40).map(|n| vec![n; 10_000]).collect();
         for (max_write, pipe) in [(usize::MAX, 777), (1000, 1 << 20), (77, 99)] {
             let (received, _) = send(parts.clone(), max_write, pipe).await;
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn what_the_stream_keeps_by_itself_is_flushed_at_the_end_of_the_turn() {
+    async fn inner_stream_buffer_is_flushed_after_each_poll() {
         let (local, mut remote) = tokio::io::duplex(7);
         let socket = BufferedSocket::new(tokio::io::BufWriter::new(local));
         let mut handle = socket.handle();
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn a_turn_that_ends_waiting_leaves_nothing_behind() {
+    async fn buffered_bytes_are_flushed_when_the_connection_is_pending() {
         let (local, mut remote) = tokio::io::duplex(1 << 20);
         let socket = BufferedSocket::new(local);
         let mut handle = socket.handle();

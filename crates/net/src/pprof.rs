@@ -274,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_is_read_whatever_its_name_is() {
+    fn thread_stat_is_parsed_with_parentheses_in_the_name() {
         let stat = "12 (a) b) (c) S 1 1 1 0 -1 4194368 10 0 0 0 250 7 0 0 20 0 5 0 100 1 1";
         let expected = Thread {
             name: "a) b) (c".to_owned(),
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_profile_holds_what_each_thread_took_meanwhile() {
+    fn profile_contains_the_cpu_time_delta_per_thread() {
         let thread = |name: &str, user, system| Thread {
             name: name.to_owned(),
             state: "R".to_owned(),

@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_socket_is_read_ahead_once_that_is_enabled_and_all_bytes_keep_their_order() {
+    async fn read_ahead_starts_when_enabled_and_preserves_byte_order() {
         let sent: Vec<u8> = (0..100_000).map(|n| (n % 251) as u8).collect();
         let mut socket = ReadAhead::new(&sent[..]);
         let mut received = vec![socket.read_u8().await.unwrap()];

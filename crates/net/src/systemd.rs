@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_socket_outside_of_the_file_system_is_told() {
+    fn ready_notification_reaches_an_abstract_socket() {
         let name = format!("etched-notify-{}", std::process::id());
         let address = abstract_address(name.as_bytes()).expect("a short name");
         let daemon = UnixDatagram::bind_addr(&address).expect("a free name");

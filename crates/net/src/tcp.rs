@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_mapped_address_listens_on_its_ipv4_address() {
+    async fn ipv4_mapped_address_listens_on_ipv4() {
         for name in ["[::ffff:127.0.0.1]:0", "[::ffff:7f00:1]:0"] {
             let listener = bind(name, false).expect(name);
             assert_eq!(
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_spelling_of_everywhere_listens_on_both_families() {
+    async fn every_wildcard_address_listens_on_ipv4_and_ipv6() {
         for name in ["0.0.0.0:0", "[::]:0", ":0", "[::ffff:0.0.0.0]:0"] {
             let listener = bind(name, false).expect(name);
             for host in ["127.0.0.1", "::1"] {
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_without_ipv6_listens_on_ipv4() {
+    fn wildcard_address_falls_back_to_ipv4_without_ipv6() {
         let listen = |address: SocketAddr| match address {
             SocketAddr::V4(address) => Ok(address.to_string()),
             SocketAddr::V6(_) => Err(Errno::AFNOSUPPORT.into()),
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_address_is_one_address() {
+    async fn specific_address_does_not_listen_on_the_other_family() {
         for (name, other) in [("127.0.0.1:0", "::1"), ("[::1]:0", "127.0.0.1")] {
             let listener = bind(name, false).expect(name);
             assert!(TcpStream::connect((other, port(&listener))).is_err(), "{name}");
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_that_somebody_has_on_ipv6_is_listened_on_by_ipv4() {
+    async fn wildcard_address_falls_back_to_ipv4_if_the_ipv6_port_is_taken() {
         let other = listen("[::1]:0".parse().expect("an address"), false).expect("a port");
         let name = format!("0.0.0.0:{}", port(&other));
         let listener = bind(&name, false).expect("the other family is free");
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_on_a_socket_of_both_families_has_its_own_address() {
+    fn ipv4_mapped_client_address_is_canonicalized() {
         let mapped = "[::ffff:10.0.0.1]:7".parse().expect("an address");
         assert_eq!(canonical(mapped).to_string(), "10.0.0.1:7");
     }

@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_of_another_wire_type_is_passed_over() {
+    fn field_with_wrong_wire_type_is_skipped() {
         for unusual_field in [
             &b"\x08\x01"[..],
             b"\x08\x81\x01",
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_that_nobody_knows_are_passed_over_however_deep() {
+    fn unknown_groups_are_skipped_up_to_depth_limit() {
         let deep =
             |levels| [vec![0x7b; levels], vec![0x7c; levels], b"\x0a\x01k".to_vec()].concat();
         assert_eq!(put(&deep(101)), Ok(key("k")));
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn what_go_refuses_is_refused() {
+    fn input_rejected_by_go_is_rejected() {
         for bytes in [
             &b"\x0a\x05a"[..],
             b"\x0b",
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_nest_as_deep_as_go_takes_them() {
+    fn message_nesting_limit_matches_go() {
         let nested = |levels: usize| {
             (1..levels).fold(Vec::new(), |body: Vec<u8>, level| {
                 let tag = if (levels - level) % 2 == 1 { 0x12 } else { 0x22 };
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_numbers_stands_behind_one_length_or_one_by_one_but_in_no_other_way() {
+    fn repeated_numbers_decode_only_packed_or_as_varints() {
         let watch = |bytes: &[u8]| {
             let read = rewrite(id("etcdserverpb.WatchCreateRequest"), bytes)?;
             Ok(pb::WatchCreateRequest::decode(read)
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn no_message_that_is_asked_for_has_the_field_that_hides_others() {
+    fn no_request_message_uses_field_number_15() {
         let schema = Schema::get();
         let requests =
             schema.methods().map(|path| schema.method(path).expect("a listed method exists").input);

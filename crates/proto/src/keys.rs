@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_range_of_a_prefix_has_all_its_keys() {
+    fn prefix_range_covers_all_prefixed_keys() {
         assert_eq!(prefix_end(b"/a/"), "/a0");
         assert_eq!(prefix_end(b"a\xff\xff"), "b");
         assert_eq!(prefix_end(b"\xff"), "\0");

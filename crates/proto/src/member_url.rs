@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_host_has_no_brackets_and_a_port_is_required() {
+    fn split_strips_ipv6_brackets_and_requires_port() {
         let expected = MemberUrl { scheme: "https", host: "::1", port: "2380" };
         assert_eq!(MemberUrl::split("https://[::1]:2380"), Some(expected));
         assert_eq!(MemberUrl::split("unix:///run/etcd"), None);

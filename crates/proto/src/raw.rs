@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_encode_to_the_bytes_of_the_generated_messages() {
+    fn raw_responses_encode_like_generated_messages() {
         let kvs = vec![kv("a"), kv("b")];
         let raw_kvs: Vec<Bytes> = kvs.iter().map(encoded).collect();
         let range = RangeResponse { header: header(), kvs: kvs.clone(), more: true, count: 9 };
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn watch_reply_encodes_to_the_bytes_of_the_generated_message() {
+    fn raw_watch_response_encodes_like_generated_message() {
         let event = Event { r#type: 1, kv: Some(kv("a")), prev_kv: Some(kv("b")) };
         let head = WatchResponse {
             header: header(),

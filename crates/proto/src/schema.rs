@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_method_leads_to_its_messages_and_their_fields() {
+    fn method_lookup_resolves_messages_and_fields() {
         let schema = Schema::get();
         let watch = schema.method("etcdserverpb.Watch/Watch").expect("the method exists");
         assert!(watch.client_streams && watch.server_streams);
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn nested_enums_and_groups_of_one_are_known() {
+    fn nested_enums_and_oneofs_are_resolved() {
         let schema = Schema::get();
         let compare =
             schema.message(schema.find("etcdserverpb.Compare").expect("the message exists"));
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_stand_in_the_order_of_their_numbers() {
+    fn response_fields_are_declared_in_number_order() {
         // JSON lists fields in `.proto` order, and protobuf encodes them in field number order. As long as the two
         // orders agree, the encoder does not need to sort.
         let schema = Schema::get();

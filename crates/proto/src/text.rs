@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_that_lets_somebody_in_is_shown() {
+    fn authenticate_request_omits_password_and_token() {
         let login = pb::InternalAuthenticateRequest {
             name: "root".to_owned(),
             password: "p-1".to_owned(),
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_quoted_and_values_only_sized() {
+    fn keys_are_quoted_and_values_show_only_size() {
         let range = pb::RangeRequest {
             key: "k\"\n\u{fc}".into(),
             range_end: b"\xff\0"[..].into(),
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_left_out() {
+    fn user_add_request_omits_passwords() {
         let user = pb::AuthUserAddRequest {
             name: "alice".to_owned(),
             password: "hidden".to_owned(),
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_stand_in_one_pair_of_brackets_and_long_texts_are_cut() {
+    fn txn_operations_share_brackets_and_long_text_is_truncated() {
         let operation = |key: &[u8]| pb::RequestOp {
             request: Some(pb::request_op::Request::RequestPut(put(key, 1))),
         };

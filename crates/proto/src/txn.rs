@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_prost_can_decode_is_decoded_the_same() {
+    fn valid_txn_decodes_like_prost() {
         let put = PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
         let range = RangeRequest { key: "k".into(), ..Default::default() };
         let inner = TxnRequest {
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_a_oneof_that_come_twice_are_merged_or_replaced_as_prost_does() {
+    fn repeated_oneof_fields_merge_or_replace_like_prost() {
         let put = wrap(2, &wrap(1, b"k"));
         let txn = |key: &[u8]| wrap(REQUEST_TXN, &wrap(COMPARE, &wrap(3, key)));
         for op in [
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_prost_refuses_is_refused_also_where_it_is_replaced_or_of_another_wire_type() {
+    fn malformed_overridden_field_or_wrong_wire_type_is_rejected_like_prost() {
         let txn = wrap(REQUEST_TXN, &[]);
         for op in [
             [wrap(REQUEST_PUT, b"\xff"), txn.clone()].concat(),
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn nesting_is_decoded_to_the_limit_and_refused_behind_it() {
+    fn nesting_beyond_limit_is_rejected() {
         for levels in [1, 2, 51, 129, DEPTH_MAX] {
             assert_eq!(depth(&nested(levels)), levels);
             assert!(decode(nested(levels).into()).is_ok(), "{levels} levels");
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_group_does_not_hide_the_nesting_after_it() {
+    fn unknown_group_does_not_bypass_nesting_limit() {
         // An empty group in field 15.
         let group = &b"\x7b\x7c"[..];
         for levels in [DEPTH_MAX, DEPTH_MAX + 1] {
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_transaction_are_an_error() {
+    fn malformed_txn_is_an_error() {
         for garbage in [&b"\xff"[..], b"\x12\x7f", b"\x0b\x0b", b"\x12\x02\x22\x7f"] {
             assert!(decode(Bytes::copy_from_slice(garbage)).is_err());
         }

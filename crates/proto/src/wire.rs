@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_value_is_distinguished_from_other_errors() {
+    fn truncated_value_is_distinguished_from_other_errors() {
         for (mut bytes, error) in [
             (&b"\x1a\x02a"[..], FieldError::Truncated),
             (b"\x25\x03", FieldError::Truncated),

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn the_later_term_wins_over_more_entries() {
+    fn higher_term_wins_over_longer_log() {
         let stale = member(1, &[1, 1, 1, 1, 1], 2);
         let found = compare(&[stale, member(2, &[1, 1, 2], 2)])
             .expect("the directories belong to one cluster");
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_with_the_alarm_corrupt_is_chosen_only_if_there_is_no_other() {
+    fn member_with_corrupt_alarm_is_chosen_only_as_last_resort() {
         let alarm = Alarm::Corrupt(1);
         let corrupt = Directory { alarms: vec![alarm], ..member(1, &[1, 1, 1], 3) };
         // The healthy member does not even have the entry that raised the alarm.
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn another_log_proves_only_entries_that_both_have() {
+    fn commit_index_from_other_log_applies_only_to_shared_entries() {
         let directories =
             [member(1, &[1, 1, 1, 1, 1], 2), member(2, &[1, 1, 1, 2], 4), member(3, &[1, 1, 1], 1)];
         let found = compare(&directories).expect("the directories belong to one cluster");
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_are_missing_only_if_the_missing_voters_are_a_majority() {
+    fn writes_may_be_missing_only_if_missing_voters_form_a_majority() {
         let first = member(1, &[1, 1], 2);
         let single =
             compare(std::slice::from_ref(&first)).expect("the directories belong to one cluster");
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_before_and_after_a_restore_is_not_one() {
+    fn directories_from_before_and_after_restore_are_incomparable() {
         let before = member(1, &[1, 2, 2, 2], 4);
         let after = member(2, &[1, 1, 2], 2);
         assert_eq!(compare(&[before.clone(), after]), Err(Incomparable::Histories(0, 1)));
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_higher_term_does_not_win_over_entries_that_are_committed() {
+    fn higher_term_does_not_win_over_committed_entries() {
         let before = member(1, &[1, 5, 5], 3);
         // The restored cluster has run for so long that its log no longer contains entry 3.
         let after = Directory { terms: Terms::new((9, 2), &[]), ..member(2, &[2; 9], 9) };
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_was_written_later_is_mentioned() {
+    fn more_recently_written_directory_is_noted() {
         let late = SystemTime::UNIX_EPOCH + 2 * WRITTEN_LATER;
         let later = Directory { modified_at: Some(late), ..member(2, &[1, 1], 2) };
         let found = compare(&[member(1, &[1, 1, 1], 2), later])

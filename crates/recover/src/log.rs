@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_knows_the_terms_from_its_mark_to_its_end() {
+    fn terms_are_known_from_snapshot_to_last_entry() {
         let entry = |(index, term)| Entry { index, term, ..Entry::default() };
         let terms = Terms::new((5, 2), &[(6, 2), (7, 4), (8, 4), (9, 5)].map(entry));
         let found: Vec<_> = (4..=10).map(|index| terms.at(index)).collect();

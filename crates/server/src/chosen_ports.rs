@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_with_port_0_gets_the_port_of_its_host() {
+    fn port_0_in_a_url_is_replaced_by_the_bound_port() {
         let chosen = vec![("0.0.0.0".to_owned(), 1), ("[::1]".to_owned(), 2)];
         let urls = ["http://[::1]:0", "https://db.example:0", "http://0.0.0.0:7"];
         let mut urls = urls.map(str::to_owned);

@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_of_one_name_make_no_clusters_of_their_own() {
+    fn duplicate_member_names_from_discovery_are_rejected() {
         let config = |name: &str| Config {
             name: name.to_owned(),
             advertise_peer_urls: vec!["http://127.0.0.1:1".to_owned()],

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_copies_a_file_with_free_pages_once_and_one_without_never() {
+    fn startup_defragment_runs_only_if_the_file_has_free_pages() {
         let directory = tempfile::tempdir().expect("a folder");
         let path = directory.path().join("db");
         let config = Config { defragment_at_start_bytes: 1 << 20, ..Config::default() };
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_does_not_fit_costs_no_start() {
+    fn startup_defragment_without_space_does_not_fail_the_start() {
         let disk = SimDisk::new();
         disk.create_dir("/data/member/snap".as_ref()).expect("a working disk");
         let open = || Storage::open_on(Arc::new(SimMedium::new(&disk)), Options::default());
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_the_disk_does_not_take_costs_no_start() {
+    fn fsync_failure_in_startup_defragment_does_not_fail_the_start() {
         for sync in 0..12 {
             let disk = SimDisk::new();
             disk.create_dir("/data/member/snap".as_ref()).expect("a working disk");

@@ -477,7 +477,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_connection_without_space_waits_until_another_one_ends() {
+    async fn connection_over_the_limit_waits_until_another_closes() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         listener.set_nonblocking(true).expect("a socket");
         let address = listener.local_addr().expect("bound");
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_peer_port_borrows_permits_but_leaves_a_quarter_to_clients() {
+    async fn peer_port_borrows_permits_but_leaves_a_quarter_to_clients() {
         let limits = ConnectionLimits::from_fd_limit(4096);
         let clients = limits.clients.available_permits();
         let peers = limits.for_service(Service::Http(PortKind::Peer));
@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_left_for_the_log_whatever_connects() {
+    fn connection_limits_reserve_file_descriptors() {
         for descriptors in [1024, 4096, 65_536, 1 << 20] {
             let limits = ConnectionLimits::from_fd_limit(descriptors);
             let all = [&limits.clients, &limits.metrics, &limits.peers];

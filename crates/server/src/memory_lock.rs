@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_to_come_is_locked_only_where_no_limit_counts() {
+    fn future_memory_is_locked_only_if_no_memlock_limit_applies() {
         let nothing = |_: MlockAllFlags| false;
         let future = |flags: MlockAllFlags| flags.contains(MlockAllFlags::FUTURE);
         let all = |_: MlockAllFlags| true;

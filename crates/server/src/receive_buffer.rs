@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_as_many_senders_keep_a_tuned_buffer_as_the_limit_allows() {
+    fn number_of_auto_tuned_receive_buffers_is_limited() {
         static HELD: AtomicUsize = AtomicUsize::new(0);
         let connect = || ReceiveBuffer { permits: &HELD, permit: OnceCell::new() };
         let is_fixed = |buffer: &ReceiveBuffer, bytes| {

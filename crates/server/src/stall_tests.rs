@@ -249,8 +249,7 @@ impl Cluster {
 }
 
 #[test]
-fn a_leader_whose_disk_stalls_for_a_second_under_load_goes_on_leading_and_acknowledges_nothing_itself()
- {
+fn leader_with_a_brief_disk_stall_stays_leader_and_delays_its_own_acks() {
     let cluster = Cluster::start();
     let before = cluster.leader().sees();
     cluster.leader().disk.shut();
@@ -278,7 +277,7 @@ fn a_leader_whose_disk_stalls_for_a_second_under_load_goes_on_leading_and_acknow
 
 /// etcd issue 15247.
 #[test]
-fn a_leader_whose_disk_stalled_ends_no_lease_whose_renewals_it_could_not_answer() {
+fn leader_disk_stall_does_not_expire_leases() {
     // All members avoid leadership, so the leader does not transfer leadership during the stall.
     let features = vec![Feature { name: "AvoidLeadership", beta: false, enabled: true }];
     let cluster = Cluster::start_as(&Config { features, ..Config::default() });
@@ -314,7 +313,7 @@ fn a_leader_whose_disk_stalled_ends_no_lease_whose_renewals_it_could_not_answer(
 
 /// etcd issue 9888.
 #[test]
-fn what_a_long_lease_has_to_go_does_not_start_anew_with_another_leader() {
+fn checkpointed_lease_ttl_is_not_reset_by_a_leader_change() {
     let gate = |name| Feature { name, beta: false, enabled: true };
     let cluster = Cluster::start_as(&Config {
         lease_checkpoint_interval: Duration::from_millis(100),
@@ -349,7 +348,7 @@ fn what_a_long_lease_has_to_go_does_not_start_anew_with_another_leader() {
 }
 
 #[test]
-fn when_a_leaders_disk_hangs_for_good_another_member_leads_and_writes_go_on() {
+fn hanging_leader_disk_causes_failover_and_writes_resume() {
     let cluster = Cluster::start();
     let old = cluster.leader().sees().0;
     cluster.leader().disk.shut();
@@ -377,7 +376,7 @@ fn when_a_leaders_disk_hangs_for_good_another_member_leads_and_writes_go_on() {
 }
 
 #[test]
-fn nothing_is_acknowledged_that_only_the_leader_has_on_disk() {
+fn write_persisted_only_on_the_leader_is_not_acknowledged() {
     let cluster = Cluster::start();
     let before = cluster.leader().sees();
     cluster.followers().for_each(|follower| follower.disk.shut());

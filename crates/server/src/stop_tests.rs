@@ -43,7 +43,7 @@ pub(crate) fn with_a_slow_client(directory: &tempfile::TempDir) -> (RunningMembe
 }
 
 #[test]
-fn a_restart_on_a_snapshot_does_not_wait_for_slow_clients() {
+fn restart_for_a_snapshot_does_not_wait_for_slow_clients() {
     let directory = tempfile::tempdir().expect("a folder");
     let (member, client) = with_a_slow_client(&directory);
     let patience = member.state.config.request_timeout();
@@ -56,7 +56,7 @@ fn a_restart_on_a_snapshot_does_not_wait_for_slow_clients() {
 }
 
 #[test]
-fn a_request_that_waits_for_a_restart_fails_if_no_run_follows() {
+fn request_waiting_for_a_restart_fails_if_the_server_stops() {
     let directory = tempfile::tempdir().expect("a folder");
     let (member, mut client) = with_a_slow_client(&directory);
     member.state.lifecycle.advance(Transition::Stop(StopReason::Snapshot));

@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unsynced_bytes_and_lengths_go_with_the_power() {
+    fn power_loss_discards_unsynced_writes_and_truncations() {
         let mut file = Contents::default();
         file.write(0, b"durable");
         file.sync();
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_sync_loses_data_that_a_later_success_does_not_bring_back() {
+    fn data_lost_by_a_failed_fsync_is_not_restored_by_a_later_fsync() {
         let mut file = Contents::default();
         file.write(0, &[1; 1024]);
         file.sync();
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_write_keeps_whole_sectors_in_any_order() {
+    fn torn_write_persists_whole_sectors_in_any_order() {
         let mut first_lost_second_kept = false;
         for seed in 0..100 {
             let mut file = Contents::default();

@@ -224,7 +224,7 @@ fn random_loss(rng: &mut Rng) -> Loss {
 }
 
 #[test]
-fn a_crash_at_each_step_keeps_all_that_was_durable_and_invents_nothing() {
+fn crash_at_any_step_keeps_durable_records_and_adds_none() {
     let script_seed = 7;
     let total = {
         let disk = SimDisk::new();
@@ -249,7 +249,7 @@ fn a_crash_at_each_step_keeps_all_that_was_durable_and_invents_nothing() {
 }
 
 #[test]
-fn a_log_lives_through_many_crashes_also_while_it_opens() {
+fn wal_survives_repeated_crashes_including_during_open() {
     for seed in 0..150 {
         let mut rng = Rng::new(seed);
         let background_threads = seed % 2 == 1;
@@ -267,7 +267,7 @@ fn a_log_lives_through_many_crashes_also_while_it_opens() {
 }
 
 #[test]
-fn one_seed_gives_one_run() {
+fn same_seed_gives_the_same_run() {
     let trace = || {
         let mut rng = Rng::new(3);
         let disk = SimDisk::new();
@@ -284,7 +284,7 @@ fn one_seed_gives_one_run() {
 /// A killed process may leave its writes only in the page cache. The next process must make those writes durable before
 /// acting on them.
 #[test]
-fn what_was_read_of_a_log_outlives_a_power_cut_once_it_is_made_durable() {
+fn unsynced_records_survive_power_loss_after_make_durable() {
     let found = |is_made_durable: bool| {
         let disk = SimDisk::new();
         let dir = Path::new(DIR);

@@ -17,7 +17,7 @@ fn used(bytes: &[u8]) -> usize {
 }
 
 #[test]
-fn no_flipped_bit_is_ever_read_as_data() {
+fn flipped_bit_is_never_read_as_data() {
     let disk = SimDisk::new();
     let whole = small_log(&disk);
     let paths = segments(&disk);
@@ -62,7 +62,7 @@ fn no_flipped_bit_is_ever_read_as_data() {
 }
 
 #[test]
-fn a_record_torn_at_a_sector_is_cut_off_and_the_segment_kept_aside() {
+fn torn_record_is_truncated_and_the_segment_is_backed_up() {
     let disk = SimDisk::new();
     let mut wal = new_log(&disk);
     wal.save(Some(&state(0)), &[entry(1, b"kept")], false).unwrap();
@@ -82,7 +82,7 @@ fn a_record_torn_at_a_sector_is_cut_off_and_the_segment_kept_aside() {
 }
 
 #[test]
-fn a_lost_sector_in_front_of_synced_records_is_damage_and_not_a_torn_end() {
+fn lost_sector_before_synced_records_is_reported_as_corruption() {
     let disk = SimDisk::new();
     let mut wal = new_log(&disk);
     wal.save(Some(&state(0)), &[entry(1, &[1; 1500])], false).unwrap();
@@ -107,7 +107,7 @@ fn a_lost_sector_in_front_of_synced_records_is_damage_and_not_a_torn_end() {
 }
 
 #[test]
-fn garbage_behind_the_end_is_cut_off() {
+fn trailing_garbage_is_truncated() {
     let disk = SimDisk::new();
     let mut wal = new_log(&disk);
     wal.save(Some(&state(0)), &[entry(1, b"kept")], false).unwrap();
@@ -127,7 +127,7 @@ fn garbage_behind_the_end_is_cut_off() {
 }
 
 #[test]
-fn a_file_that_ends_inside_a_record_is_repaired() {
+fn segment_ending_mid_record_is_repaired() {
     let disk = SimDisk::new();
     let mut wal = new_log(&disk);
     wal.save(Some(&state(0)), &[entry(1, b"kept")], false).unwrap();
@@ -146,7 +146,7 @@ fn a_file_that_ends_inside_a_record_is_repaired() {
 }
 
 #[test]
-fn a_full_disk_gives_one_line_and_the_reserved_segments_are_still_used() {
+fn full_disk_fails_only_after_preallocated_segments_are_used() {
     let disk = SimDisk::new();
     let mut wal = new_log(&disk);
     disk.set_capacity(Some(disk.reserved_bytes()));
@@ -170,7 +170,7 @@ fn a_full_disk_gives_one_line_and_the_reserved_segments_are_still_used() {
 
 /// Without space for the next segment, the WAL keeps using the current one, because a checkpoint may free space.
 #[test]
-fn a_full_disk_is_reported_while_the_largest_batch_still_fits() {
+fn full_disk_is_reported_while_the_largest_batch_still_fits() {
     const BATCH: usize = 3000;
     let at = SnapshotMark::default();
     let options = options();
@@ -193,7 +193,7 @@ fn a_full_disk_is_reported_while_the_largest_batch_still_fits() {
 }
 
 #[test]
-fn after_a_failed_sync_nothing_more_is_written() {
+fn failed_fsync_rejects_all_further_writes() {
     let disk = SimDisk::new();
     let mut wal = new_log(&disk);
     wal.save(Some(&state(0)), &[entry(1, b"durable")], false).unwrap();
@@ -215,7 +215,7 @@ fn after_a_failed_sync_nothing_more_is_written() {
 
 /// After a failed writeback, the next process still sees the bytes, and its own sync of them succeeds.
 #[test]
-fn what_a_failed_sync_was_about_is_not_built_upon_by_the_next_start() {
+fn writes_after_a_failed_fsync_and_restart_survive_power_loss() {
     let disk = SimDisk::new();
     let mut wal = new_log(&disk);
     wal.save(Some(&state(0)), &[entry(1, b"durable")], false).unwrap();
@@ -234,7 +234,7 @@ fn what_a_failed_sync_was_about_is_not_built_upon_by_the_next_start() {
 }
 
 #[test]
-fn a_read_only_disk_gives_one_line_with_the_path() {
+fn read_only_disk_gives_a_one_line_error_with_the_path() {
     let disk = SimDisk::new();
     drop(new_log(&disk));
     disk.set_read_only(true);
@@ -246,7 +246,7 @@ fn a_read_only_disk_gives_one_line_with_the_path() {
 }
 
 #[test]
-fn a_state_that_moves_only_the_commit_index_costs_no_operation() {
+fn commit_index_only_update_does_no_io() {
     let disk = SimDisk::new();
     let mut wal = new_log(&disk);
     wal.save(Some(&state(0)), &[entry(1, b"one")], false).unwrap();
@@ -262,14 +262,14 @@ fn a_state_that_moves_only_the_commit_index_costs_no_operation() {
 
 #[test]
 #[should_panic(expected = "replaces a committed one")]
-fn an_entry_that_is_committed_cannot_be_replaced() {
+fn overwriting_a_committed_entry_panics() {
     let mut wal = new_log(&SimDisk::new());
     wal.save(Some(&state(2)), &[entry(1, b"one"), entry(2, b"two")], false).unwrap();
     let _ = wal.save(None, &[entry(2, b"other")], false);
 }
 
 #[test]
-fn a_log_that_is_open_is_locked_on_the_simulated_disk_too() {
+fn open_wal_is_locked_on_the_simulated_disk() {
     let disk = SimDisk::new();
     let _wal = new_log(&disk);
     assert!(matches!(open(&disk), Err(Error::Locked { .. })));

@@ -11,7 +11,7 @@ use crate::tests::{finding_ids, list, report, serving, with_third};
 use crate::{Cluster, diagnose};
 
 #[test]
-fn a_condition_that_a_member_exports_is_reported_even_if_it_is_unknown() {
+fn exported_conditions_are_reported_even_if_unknown() {
     for (id, severity, expected, is_settled) in [
         ("directory-gone", "critical", "directory-gone m3", false),
         ("force-new-cluster", "warning", "force-new-cluster m3", false),
@@ -34,7 +34,7 @@ fn a_condition_that_a_member_exports_is_reported_even_if_it_is_unknown() {
 }
 
 #[test]
-fn repeated_crashes_are_a_warning_that_expires_but_a_power_failure_is_none() {
+fn repeated_crashes_warn_temporarily_but_cluster_wide_crash_does_not() {
     for (counts, leaders, age, expected) in [
         ([0, 0, 3], [1, 1, 1], 239, "crashes-repeated m3"),
         ([2, 1, 0], [1, 1, 1], 5, "crashes-repeated m1"),
@@ -61,7 +61,7 @@ fn repeated_crashes_are_a_warning_that_expires_but_a_power_failure_is_none() {
 }
 
 #[test]
-fn four_restarts_are_a_warning_that_expires_but_restarts_within_a_process_are_none() {
+fn four_restarts_warn_temporarily_but_in_process_restarts_do_not() {
     for (ages, uptime, crashes, expected) in [
         (&[5, 60, 120, 180][..], 9, 0, "restarts-repeated m3"),
         (&[0, 0, 1, 1], 2, 0, "restarts-repeated m3"),
@@ -92,7 +92,7 @@ fn four_restarts_are_a_warning_that_expires_but_restarts_within_a_process_are_no
 }
 
 #[test]
-fn a_short_uptime_is_mentioned_if_the_member_does_not_count_crashes() {
+fn short_uptime_is_mentioned_without_crash_metric() {
     for (uptime, metric, expected) in
         [(9, "", true), (240, "", false), (9, "etched_recent_crashes 0", false)]
     {
@@ -108,7 +108,7 @@ fn a_short_uptime_is_mentioned_if_the_member_does_not_count_crashes() {
 }
 
 #[test]
-fn only_a_member_that_reports_no_delays_needs_frequent_calls() {
+fn frequent_probes_are_needed_only_without_tick_delay_metric() {
     for (metrics, expected) in [("etched_recent_tick_delay_seconds 0", false), ("", true)] {
         let mut probe = serving(1, metrics);
         probe.local.times.push(Duration::from_millis(300));
@@ -118,7 +118,7 @@ fn only_a_member_that_reports_no_delays_needs_frequent_calls() {
 }
 
 #[test]
-fn an_expired_peer_ca_blocks_restarts_only_if_no_other_ca_is_valid() {
+fn expired_peer_ca_blocks_restarts_only_without_another_valid_ca() {
     let time = Timestamp::now().as_second() - 1;
     for (is_last, is_secure) in [(true, true), (false, true), (true, false)] {
         let metrics = ["client", "peer"].map(|port| {
@@ -138,7 +138,7 @@ fn an_expired_peer_ca_blocks_restarts_only_if_no_other_ca_is_valid() {
 }
 
 #[test]
-fn a_certificate_stops_a_rolling_restart_only_if_it_has_expired_and_is_in_use() {
+fn certificate_blocks_rolling_restart_only_if_expired_and_in_use() {
     for (port, seconds_left, secure_url, is_settled) in [
         ("peer", 3600, "peer", true),
         ("peer", -1, "peer", false),
@@ -164,14 +164,14 @@ fn a_certificate_stops_a_rolling_restart_only_if_it_has_expired_and_is_in_use() 
 }
 
 #[test]
-fn no_member_is_called_spare_while_a_link_is_broken() {
+fn fault_tolerance_is_unknown_while_peer_link_is_broken() {
     let broken = "etched_peer_stream_failed{cause=\"timeout\",peer=\"2\"} 1";
     assert_eq!(with_third(serving(3, "")).can_lose, Some(1));
     assert_eq!(with_third(serving(3, broken)).can_lose, None);
 }
 
 #[test]
-fn a_client_url_that_two_members_advertise_is_a_note() {
+fn shared_client_url_produces_note() {
     let mut list = list("m", &[1, 2, 3]);
     list.members[2].client_ur_ls = vec!["http://m1:1".to_owned()];
     let report = diagnose(&Cluster::new(Some(&list), [1, 2, 3].map(|id| serving(id, "")).into()));
@@ -180,7 +180,7 @@ fn a_client_url_that_two_members_advertise_is_a_note() {
 }
 
 #[test]
-fn leader_changes_are_reported_only_if_they_are_recent() {
+fn only_recent_leader_changes_are_reported() {
     for (uptime, metric, expected) in [
         (9000, "etched_recent_leader_changes 4", "leader-unstable -"),
         (9000, "etched_recent_leader_changes 3", ""),
@@ -203,7 +203,7 @@ fn leader_changes_are_reported_only_if_they_are_recent() {
 }
 
 #[test]
-fn restarts_explain_leader_changes() {
+fn leader_changes_caused_by_restarts_are_not_reported() {
     let started =
         |ago: i64| format!("process_start_time_seconds {}", Timestamp::now().as_second() - ago);
     for (changes, expected) in [(5, ""), (6, "leader-unstable -")] {
@@ -215,7 +215,7 @@ fn restarts_explain_leader_changes() {
 }
 
 #[test]
-fn a_member_may_be_older_than_its_peers_but_not_than_the_cluster_version() {
+fn member_older_than_cluster_version_is_reported() {
     let too_old = "version-too-old m3";
     for (cluster, expected) in [("3.5", ""), ("3.6", too_old), ("3.10", too_old)] {
         let first = serving(1, &format!("etcd_cluster_version{{cluster_version=\"{cluster}\"}} 1"));
@@ -225,20 +225,20 @@ fn a_member_may_be_older_than_its_peers_but_not_than_the_cluster_version() {
 }
 
 #[test]
-fn a_refused_client_url_is_a_finding_only_if_the_user_gave_it() {
+fn refused_client_url_is_reported_only_if_given_by_user() {
     assert_eq!(finding_ids(&with_third(as_endpoint(refused(3)))), "client-port-unreachable m3");
     assert_eq!(finding_ids(&with_third(refused(3))), "");
 }
 
 #[test]
-fn a_failed_status_call_is_reported_with_the_error_of_the_server() {
+fn failed_status_call_reports_server_error() {
     let status_error = Some("etcdserver: permission denied".to_owned());
     let report = with_third(Probe { status: None, status_error, ..serving(3, "") });
     assert!(report.unseen[0].text.ends_with("m3: etcdserver: permission denied."));
 }
 
 #[test]
-fn a_large_file_that_is_mostly_unused_is_a_note() {
+fn large_fragmented_database_produces_note() {
     for (file, in_use, expected) in [(500, 200, true), (300, 200, false), (500, 50, false)] {
         let mut third = serving(3, "");
         let status = third.status.as_mut().unwrap();

@@ -37,7 +37,7 @@ pub(crate) fn notes(report: &Report) -> Vec<&str> {
 }
 
 #[test]
-fn a_command_has_the_options_but_not_the_password_and_keeps_them_text() {
+fn suggested_command_quotes_options_and_omits_password() {
     let access = ClientConfig {
         tls: TlsInfo { trusted_ca_file: Some("it's $(a) ca".into()), ..TlsInfo::default() },
         user: Some(("a b;c".to_owned(), "secret".to_owned())),
@@ -64,7 +64,7 @@ fn a_command_has_the_options_but_not_the_password_and_keeps_them_text() {
 }
 
 #[test]
-fn a_compaction_goes_to_no_given_endpoint_of_another_cluster() {
+fn suggested_compaction_excludes_endpoints_of_other_clusters() {
     let full = "etcd_server_quota_backend_bytes 100\netched_quota_used_bytes 99";
     let mut other = as_endpoint(serving(9, ""));
     other.status.as_mut().unwrap().header.as_mut().unwrap().cluster_id = 7;
@@ -76,7 +76,7 @@ fn a_compaction_goes_to_no_given_endpoint_of_another_cluster() {
 }
 
 #[test]
-fn etcd_keeps_its_history_if_free_pages_fill_the_quota_and_keeps_the_alarm_corrupt() {
+fn etcd_nospace_advice_compacts_only_if_needed_and_keeps_corrupt_alarm() {
     let full = "etcd_server_quota_backend_bytes 100\netcd_mvcc_db_total_size_in_bytes 99";
     for (in_use, alarms, expected) in [
         (10, &["NOSPACE"][..], "; etcdctl defrag; etcdctl alarm disarm)"),
@@ -97,7 +97,7 @@ fn etcd_keeps_its_history_if_free_pages_fill_the_quota_and_keeps_the_alarm_corru
 }
 
 #[test]
-fn etcd_has_a_day_for_its_first_compaction_and_a_working_cluster_is_not_told_to_compact() {
+fn missing_compaction_on_etcd_is_reported_after_a_day_without_compact_command() {
     for (age, expected) in [(60, ""), (90_000, "no-compaction -")] {
         let metrics = format!(
             "etcd_server_quota_backend_bytes 100\netcd_mvcc_db_total_size_in_bytes 30\n\
@@ -111,7 +111,7 @@ fn etcd_has_a_day_for_its_first_compaction_and_a_working_cluster_is_not_told_to_
 }
 
 #[test]
-fn a_unit_is_started_only_on_a_machine_that_has_no_other_member() {
+fn unit_start_is_suggested_only_on_host_without_other_members() {
     let refused_metric = "etched_peer_stream_failed{cause=\"refused\",peer=\"3\"} 1";
     for (host, expected) in [
         (
@@ -138,7 +138,7 @@ fn a_unit_is_started_only_on_a_machine_that_has_no_other_member() {
 }
 
 #[test]
-fn a_silent_member_is_started_with_its_own_unit_whatever_the_others_run() {
+fn suggested_start_command_uses_the_enabled_unit() {
     const MACHINE: &str = r#"
         echo '#!/bin/sh
             if [ "$2" = is-enabled ]; then [ "$3" = "$ENABLED" ]; else echo "$*"; fi' > systemctl
@@ -159,7 +159,7 @@ fn a_silent_member_is_started_with_its_own_unit_whatever_the_others_run() {
 }
 
 #[test]
-fn no_unit_is_started_at_the_peer_url_of_a_member_that_never_joined() {
+fn unit_start_is_not_suggested_for_member_that_never_joined() {
     let mut list = list("m", &[1, 2, 4]);
     list.members[2].client_ur_ls.clear();
     let report = diagnose(&Cluster::new(Some(&list), vec![serving(1, ""), serving(2, "")]));
@@ -169,7 +169,7 @@ fn no_unit_is_started_at_the_peer_url_of_a_member_that_never_joined() {
 }
 
 #[test]
-fn a_member_with_a_smaller_quota_than_the_others_is_not_told_to_compact() {
+fn compaction_is_not_suggested_for_member_with_smaller_quota() {
     let used =
         |quota| format!("etcd_server_quota_backend_bytes {quota}\netched_quota_used_bytes 99");
     for (quota, compacts) in [(1000, false), (101, true), (100, true)] {
@@ -181,7 +181,7 @@ fn a_member_with_a_smaller_quota_than_the_others_is_not_told_to_compact() {
 }
 
 #[test]
-fn hashes_are_compared_at_a_revision_that_all_members_have() {
+fn suggested_hashkv_uses_revision_common_to_all_members() {
     let probes = [(1, 1000), (2, 998), (3, 999)].map(|(id, revision)| {
         let mut probe = serving(id, "");
         let status = probe.status.as_mut().unwrap();
@@ -194,7 +194,7 @@ fn hashes_are_compared_at_a_revision_that_all_members_have() {
 }
 
 #[test]
-fn a_member_that_is_behind_is_not_said_to_have_a_disk_fault() {
+fn lagging_member_is_not_diagnosed_as_disk_fault() {
     let report =
         with_third(serving(3, "etched_member_state{reason=\"behind\",state=\"impaired\"} 1"));
     assert_eq!(finding_ids(&report), "member-stalled m3");
@@ -203,7 +203,7 @@ fn a_member_that_is_behind_is_not_said_to_have_a_disk_fault() {
 }
 
 #[test]
-fn a_broken_link_names_a_peer_url_that_the_cluster_does_not_know() {
+fn broken_link_advice_mentions_changed_peer_url() {
     let failed = "etched_peer_stream_failed{cause=\"timeout\",peer=\"3\"} 1";
     let url_warning = "etched_setting_warning{setting=\"initial-advertise-peer-urls\"} 1";
     for metrics in [url_warning, ""] {
@@ -218,7 +218,7 @@ fn a_broken_link_names_a_peer_url_that_the_cluster_does_not_know() {
 }
 
 #[test]
-fn a_port_that_rejects_scrapes_is_healthy_unless_a_write_hangs() {
+fn grpc_only_port_is_healthy_unless_write_hangs() {
     let grpc_only = || Probe { scrapes: None, rejects_scrapes: true, ..serving(3, "") };
     let report = with_third(grpc_only());
     assert_eq!(report.health, Health::Healthy);
@@ -228,7 +228,7 @@ fn a_port_that_rejects_scrapes_is_healthy_unless_a_write_hangs() {
 }
 
 #[test]
-fn members_that_cannot_be_reached_from_here_are_unknown_and_not_faulty() {
+fn unreachable_members_are_unknown_not_faulty() {
     let needs_tls = |id| Probe { failure: Some(Failure::Tls(String::new())), ..refused(id) };
     for probes in [
         [as_endpoint(serving(1, "")), refused(2), refused(3)],
@@ -245,7 +245,7 @@ fn members_that_cannot_be_reached_from_here_are_unknown_and_not_faulty() {
 }
 
 #[test]
-fn a_member_that_answers_only_http_is_described_by_its_metrics() {
+fn http_only_member_is_diagnosed_from_metrics() {
     for (metrics, expected) in [
         (
             "etcd_server_has_leader 1\netched_member_state{reason=\"\",state=\"catching_up\"} 1",
@@ -265,13 +265,13 @@ fn a_member_that_answers_only_http_is_described_by_its_metrics() {
 }
 
 #[test]
-fn a_silent_port_is_not_said_to_catch_up() {
+fn unresponsive_client_port_is_not_reported_as_catching_up() {
     let silent = Probe { failure: None, is_connected: true, age: serving(3, "").age, ..refused(3) };
     assert_eq!(finding_ids(&with_third(silent)), "client-port-silent m3");
 }
 
 #[test]
-fn the_cause_of_a_failed_link_is_that_which_the_others_report() {
+fn link_failure_cause_comes_from_peer_metrics() {
     for (cause, expected) in [
         ("other_cluster", "cluster-id-mismatch m3"),
         ("version", "version-incompatible m3"),
@@ -293,7 +293,7 @@ fn the_cause_of_a_failed_link_is_that_which_the_others_report() {
 }
 
 #[test]
-fn a_clock_is_reported_if_it_certainly_differs_from_most_others() {
+fn clock_drift_is_reported_only_when_clearly_off_from_majority() {
     let date: Timestamp = "2027-01-01T10:00:00Z".parse().unwrap();
     for (offsets, round_trip, expected) in [
         ([0, 0, 3600], 0, "clock-drift m3"),
@@ -315,7 +315,7 @@ fn a_clock_is_reported_if_it_certainly_differs_from_most_others() {
 }
 
 #[test]
-fn the_limits_and_settings_of_a_member_are_reported() {
+fn member_limits_and_setting_warnings_are_reported() {
     let setting = |name| format!("etched_setting_warning{{setting=\"{name}\"}} 1");
     for (metrics, finding, note) in [
         ("process_open_fds 40\nprocess_max_fds 100", "open-files-low m3", None),
@@ -347,7 +347,7 @@ fn the_limits_and_settings_of_a_member_are_reported() {
 }
 
 #[test]
-fn slow_syncs_explain_the_pauses_of_etcd() {
+fn etcd_pauses_are_attributed_to_slow_fsync() {
     let slow = "etcd_disk_wal_fsync_duration_seconds_sum +2\n\
                 etcd_disk_wal_fsync_duration_seconds_count +5";
     for (metrics, expected) in [(slow, "disk-slow m3"), ("", "member-slow m3")] {
@@ -372,14 +372,14 @@ fn three_voters_with_a_learner_are_healthy() {
 }
 
 #[test]
-fn the_data_of_etcd_is_listed_as_not_seen() {
+fn etcd_member_data_integrity_is_listed_as_unchecked() {
     let report = with_third(etcd(3, "3.5.33", ""));
     assert_eq!(report.health, Health::Healthy);
     assert!(report.unseen.iter().any(|it| it.text.starts_with("Damage to the data of m3:")));
 }
 
 #[test]
-fn an_old_release_is_unsafe_only_beside_etched() {
+fn old_etcd_release_is_unsafe_only_in_cluster_with_etched() {
     let old = || etcd(3, "3.5.16", "");
     assert_eq!(finding_ids(&with_third(old())), "version-unsafe m3");
     assert_eq!(finding_ids(&with_third(etcd(3, "3.5.33", ""))), "");

@@ -68,7 +68,7 @@ pub(crate) fn finding_ids(report: &Report) -> String {
 }
 
 #[test]
-fn a_metric_gives_a_finding_only_while_it_shows_a_fault() {
+fn metrics_produce_findings_only_for_faults() {
     let used = |bytes, more| {
         format!("etcd_server_quota_backend_bytes 100\netched_quota_used_bytes {bytes}\n{more}")
     };
@@ -104,13 +104,13 @@ fn a_metric_gives_a_finding_only_while_it_shows_a_fault() {
 }
 
 #[test]
-fn a_refused_certificate_file_blocks_restarts() {
+fn failed_certificate_reload_blocks_restarts() {
     let refused = serving(3, "etched_certificate_reload_failed{port=\"peer\"} 1");
     assert!(!with_third(refused).is_settled);
 }
 
 #[test]
-fn repeated_pauses_are_a_fault_but_distance_and_one_pause_are_not() {
+fn repeated_pauses_are_reported_but_steady_latency_and_single_pause_are_not() {
     const PAUSES: &[u64] = &[1, 400, 400, 400, 400];
     let timed = |id, local: &[u64], reads: &[u64]| Probe {
         local: calls(local),
@@ -134,7 +134,7 @@ fn repeated_pauses_are_a_fault_but_distance_and_one_pause_are_not() {
 }
 
 #[test]
-fn a_leader_loses_packets_if_its_followers_pause_longer_than_itself() {
+fn follower_only_read_pauses_blame_leader_link() {
     let cases: [([&[u64]; 3], &str); 7] = [
         ([&[228, 210], &[233, 231, 238, 187], &[263, 228, 353, 241]], "link-slow m1"),
         ([&[], &[262, 249], &[241, 183]], "link-slow m1"),
@@ -155,7 +155,7 @@ fn a_leader_loses_packets_if_its_followers_pause_longer_than_itself() {
 }
 
 #[test]
-fn lost_segments_name_the_leader_only_if_all_its_links_lose_them() {
+fn packet_loss_blames_leader_only_if_all_its_links_are_lossy() {
     let counts = |peer, sent, lost| {
         format!(
             "etched_peer_sent_segments_total{{peer=\"{peer}\"}} +{sent}\n\
@@ -187,7 +187,7 @@ fn lost_segments_name_the_leader_only_if_all_its_links_lose_them() {
 }
 
 #[test]
-fn a_short_pause_of_a_read_extends_the_observation() {
+fn short_read_pause_extends_observation() {
     for (reads, expected) in [([1, 20], true), ([300, 320], true), ([1, 100], false)] {
         let third = Probe { reads: calls(&reads), ..serving(3, "") };
         let probes = vec![serving(1, ""), serving(2, ""), third];
@@ -197,7 +197,7 @@ fn a_short_pause_of_a_read_extends_the_observation() {
 }
 
 #[test]
-fn what_was_not_seen_is_not_healthy() {
+fn unobserved_member_makes_health_unknown() {
     let unreachable = Probe { url: "http://m3:1".to_owned(), ..Probe::default() };
     let other_server = Probe { url: unreachable.url.clone(), ..serving(9, "") };
     let probed_late = Probe { is_connected: true, ..unreachable.clone() };
@@ -216,7 +216,7 @@ fn what_was_not_seen_is_not_healthy() {
 }
 
 #[test]
-fn reads_prove_no_writes_while_the_disks_of_a_quorum_hang() {
+fn hanging_disks_on_quorum_mean_unavailable_despite_reads() {
     let stalled = |id| serving(id, "etched_wal_write_pending_seconds 5");
     let report = report("m", [serving(1, ""), stalled(2), stalled(3)]);
     assert_eq!(finding_ids(&report), "no-quorum -, disk-hangs m2, disk-hangs m3");
@@ -224,7 +224,7 @@ fn reads_prove_no_writes_while_the_disks_of_a_quorum_hang() {
 }
 
 #[test]
-fn the_others_tell_why_a_client_port_is_closed() {
+fn closed_client_port_is_diagnosed_from_peer_metrics() {
     let full = "etched_peer_waiting{peer=\"3\",reason=\"full_disk\"} 1";
     for (metrics, expected) in [
         ("", ""),
@@ -248,7 +248,7 @@ fn the_others_tell_why_a_client_port_is_closed() {
 }
 
 #[test]
-fn a_name_cannot_control_a_terminal() {
+fn control_characters_in_member_names_are_escaped() {
     let report = report(
         "ä\x1b[2J\n\u{9b}\u{202e}",
         [1, 2, 3].map(|id| serving(id, "etched_disk_available_bytes 0")),
@@ -265,7 +265,7 @@ fn are_separate(first: Probe, third: Probe) -> bool {
 }
 
 #[test]
-fn a_listed_member_in_another_cluster_is_reported_but_an_unrelated_server_is_not() {
+fn listed_member_in_other_cluster_is_reported_but_unrelated_server_is_not() {
     for (id, expected) in [(3, true), (9, false)] {
         let first = Probe { list: Some(list("m", &[1, 2, 3])), ..serving(1, "") };
         let mut third = Probe { list: Some(list("m", &[id])), ..serving(3, "") };
@@ -276,7 +276,7 @@ fn a_listed_member_in_another_cluster_is_reported_but_an_unrelated_server_is_not
 }
 
 #[test]
-fn sides_with_one_cluster_id_are_separate_only_if_their_members_differ_at_the_same_time() {
+fn split_brain_requires_simultaneously_different_member_lists() {
     const OLD: &[u64] = &[1, 2, 3];
     const NEW: &[u64] = &[3];
     let start = Instant::now();
@@ -301,7 +301,7 @@ fn sides_with_one_cluster_id_are_separate_only_if_their_members_differ_at_the_sa
 }
 
 #[test]
-fn lists_under_one_leader_are_reported_only_if_they_differ_at_the_same_time() {
+fn member_lists_under_one_leader_are_reported_only_if_simultaneously_different() {
     const ALL: &[u64] = &[1, 2, 3];
     const FEWER: &[u64] = &[1, 3];
     let start = Instant::now();

@@ -285,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_sort_as_revisions_do() {
+    fn encoded_keys_sort_in_revision_order() {
         let revisions = [(0, 0), (1, 0), (1, 1), (1, 256), (2, 0), (256, 0), (i64::MAX, i64::MAX)];
         for pair in revisions.windows(2) {
             let [low, high] =
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_bound_to_its_revision_and_its_flags() {
+    fn record_checksum_covers_revision_and_flags() {
         let here = Revision { main: 7, sub: 0 };
         let there = Revision { main: 7, sub: 1 };
         let mut stored = Vec::new();
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_record_that_repeats_is_stored_packed() {
+    fn large_compressible_record_is_stored_compressed() {
         let at = Revision { main: 7, sub: 0 };
         let text = b"value ".repeat(1000);
         for tombstone in [false, true] {
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_is_bound_to_its_table_and_the_border_of_its_key() {
+    fn row_checksum_covers_table_name_and_key_length() {
         let stored = encode_row("lease", b"ab", b"c");
         assert_eq!(decode_row("lease", b"ab", &stored), Ok(&b"c"[..]));
         assert!(decode_row("alarm", b"ab", &stored).is_err());
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_reads_back_and_a_cut_one_does_not() {
+    fn file_state_round_trips_and_rejects_truncation() {
         let mut state = FileState {
             applied: Applied { index: 9, term: 2 },
             conf_state: Some(ConfState { voters: vec![1, 2], ..ConfState::default() }),

@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn what_repeats_gets_shorter_and_comes_back() {
+    fn compressible_data_shrinks_and_round_trips() {
         let text = b"{\"name\":\"SETTING\",\"value\":\"v\"},".repeat(100);
         let packed = packed(&text).expect("repetitive text compresses");
         assert!(packed.len() < text.len() / 4);
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_short_or_does_not_repeat_stays_as_it_is() {
+    fn short_or_incompressible_data_is_not_compressed() {
         assert_eq!(packed(&[0; BYTES_MIN - 1]), None);
         let mut random = Rng::new(1);
         let noise: Vec<u8> =
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_that_claims_more_than_it_can_hold_takes_no_memory() {
+    fn oversized_length_prefix_is_rejected_without_allocating() {
         let oversized = [&u32::MAX.to_le_bytes()[..], &[0; 100]].concat();
         let mut buffer = Vec::new();
         assert_eq!(decompress(&oversized, &mut buffer), None);

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_inside_becomes_one_line_with_the_path() {
+    fn redb_panic_becomes_one_line_error_with_path() {
         let guard = ErrorGuard::new("some/db");
         let error = guard.run::<()>(|| panic!("two\n  lines")).unwrap_err();
         let line = "database file some/db is damaged: redb gave up: two lines";
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_told_from_other_failures() {
+    fn disk_full_is_distinguished_from_other_errors() {
         let guard = ErrorGuard::new("some/db");
         let full = redb::Error::Io(io::ErrorKind::StorageFull.into());
         assert!(guard.redb("write", full).is_no_space());

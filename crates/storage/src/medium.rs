@@ -407,7 +407,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_was_replaced_while_it_was_opened_is_not_the_main_file() {
+    fn is_main_is_false_after_open_file_is_replaced() {
         let directory = tempfile::tempdir().unwrap();
         let medium = FileMedium::new(&directory.path().join("db"));
         drop(medium.create_copy().unwrap());
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deleted_margin_is_made_again_only_after_the_next_open() {
+    fn deleted_margin_file_is_recreated_only_after_reopen() {
         let directory = tempfile::tempdir().unwrap();
         let margin = directory.path().join("margin");
         let open = || FileMedium {

@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_fill_their_pages_and_leave_a_rest_that_fits_into_one() {
+    fn parts_fill_their_pages_and_remainder_fits_in_one_page() {
         for stored in (ROW_BYTES_MAX + 1..20_000).chain([65_536, 262_200, 1_500_000]) {
             let lengths: Vec<usize> = lengths(stored).collect();
             assert!(stored - lengths.iter().sum::<usize>() + SPLIT_HEAD <= ROW_BYTES_MAX);

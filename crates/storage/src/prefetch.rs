@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cached_records_need_no_helper() {
+    fn cached_records_are_read_on_calling_thread() {
         let caller = thread::current().id();
         let count = AtomicUsize::new(0);
         read_all(&[0; 1000], |_| {

@@ -268,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_and_the_file_below_keeps_its_bytes() {
+    fn overlay_returns_writes_without_modifying_underlying_file() {
         let below = InMemoryBackend::new();
         below.set_len(10_000).unwrap();
         below.write(0, &[7; 10_000]).unwrap();
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_a_kill_left_is_read_and_stays_as_it_is() {
+    fn uncleanly_closed_file_is_readable_and_left_unmodified() {
         use crate::{Commit, Durability, Options, Storage, Table, types::Applied};
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("db");
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_takes_no_writes_is_read_while_nobody_serves_it() {
+    fn unwritable_file_is_readable_only_while_no_server_has_it_open() {
         use crate::{Error, Options, Storage};
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("db");

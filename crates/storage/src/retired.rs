@@ -73,7 +73,7 @@ mod tests {
     use crate::{Options, Storage};
 
     #[test]
-    fn a_replaced_file_that_somebody_linked_keeps_its_bytes() {
+    fn hard_linked_retired_file_is_not_truncated() {
         let directory = tempfile::tempdir().unwrap();
         let name = directory.path().join("db");
         let link = directory.path().join("kept");
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_file_is_closed_and_not_cut_if_the_system_cannot_tell_who_reads_it() {
+    fn retired_file_is_closed_untruncated_when_readers_cannot_be_detected() {
         let backup = tempfile::tempfile().unwrap();
         backup.set_len(10_000).unwrap();
         let file = AsOnMacos(backup.try_clone().unwrap());
@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn a_replaced_file_that_is_being_copied_keeps_its_bytes_until_the_copy_is_done() {
+    fn retired_file_is_not_truncated_while_open_elsewhere() {
         use std::io::Read as _;
 
         let directory = tempfile::tempdir().unwrap();
@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn a_replaced_file_is_cut_to_nothing_once_its_last_reader_has_gone() {
+    fn retired_file_is_truncated_after_last_reader_drops() {
         let directory = tempfile::tempdir().unwrap();
         let (storage, _) = Storage::open(&directory.path().join("db"), Options::default()).unwrap();
         let reader = storage.view();

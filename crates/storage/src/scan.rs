@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_without_work_takes_half_of_what_is_left_and_none_of_what_is_claimed() {
+    fn idle_thread_steals_half_of_unclaimed_range() {
         let plan = WorkRanges::new(2, Range { claimed: 2, until: 10 * CLAIM_REVISIONS });
         assert_eq!(plan.next(0).map(|range| range.until), Some(10 * CLAIM_REVISIONS));
         assert_eq!(plan.claim(0, 2 * CLAIM_REVISIONS), Some(3 * CLAIM_REVISIONS));

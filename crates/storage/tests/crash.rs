@@ -207,7 +207,7 @@ fn revisions_of(index: &dyn SavedIndex) -> Vec<Revision> {
 }
 
 #[test]
-fn a_new_index_replaces_the_rows_of_the_old_one_and_a_discarded_one_leaves_none() {
+fn new_index_replaces_old_rows_and_discard_removes_all_rows() {
     let medium = MemMedium::default();
     let mut workload = Workload::new(1);
     let (storage, _) = medium.open().unwrap();
@@ -237,7 +237,7 @@ fn a_new_index_replaces_the_rows_of_the_old_one_and_a_discarded_one_leaves_none(
 
 /// Covers etcd issue 13766: the data must stay consistent with its applied index.
 #[test]
-fn a_crash_at_any_step_leaves_the_state_of_one_commit_from_the_last_checkpoint_on() {
+fn crash_at_any_step_recovers_a_commit_at_or_after_last_checkpoint() {
     let mut crashes = 0;
     for seed in 1..=3 {
         let (steps, written) = run(seed);
@@ -284,7 +284,7 @@ fn check(replayed: &Replayed, surviving: Surviving, done: usize, written: &[Writ
 }
 
 #[test]
-fn a_drop_makes_no_buffered_commit_durable() {
+fn drop_does_not_persist_buffered_commits() {
     let medium = MemMedium::default();
     let (storage, _) = medium.open().unwrap();
     let mut workload = Workload::new(9);
@@ -298,7 +298,7 @@ fn a_drop_makes_no_buffered_commit_durable() {
 }
 
 #[test]
-fn a_handle_opened_after_a_crash_goes_on_writing() {
+fn storage_is_writable_after_crash_recovery() {
     let mut medium = MemMedium::default();
     let (mut storage, _) = medium.open().unwrap();
     let mut workload = Workload::new(11);

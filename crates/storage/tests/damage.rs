@@ -107,7 +107,7 @@ fn check_reads(storage: &Storage, model: &Model) -> bool {
 }
 
 #[test]
-fn a_flipped_byte_in_a_closed_file_gives_right_answers_or_an_error() {
+fn bit_flip_in_closed_file_never_returns_wrong_data() {
     let (medium, workload) = filled();
     let bytes = medium.main_bytes();
     let model = workload.model.clone();
@@ -137,7 +137,7 @@ fn a_flipped_byte_in_a_closed_file_gives_right_answers_or_an_error() {
 }
 
 #[test]
-fn a_byte_flipped_under_an_open_file_gives_right_answers_or_an_error_also_in_part_scans() {
+fn bit_flip_in_open_file_never_returns_wrong_data() {
     let (medium, workload) = filled();
     // Remove the free pages, where a flipped bit has no effect.
     medium.open().unwrap().0.defragment().unwrap();
@@ -178,7 +178,7 @@ fn a_byte_flipped_under_an_open_file_gives_right_answers_or_an_error_also_in_par
 }
 
 #[test]
-fn a_check_finds_a_flipped_byte_in_any_page_of_records_also_behind_the_cache() {
+fn page_check_detects_bit_flip_in_any_record_page_despite_cache() {
     let (bytes, model) = with_branches();
     let check = |storage: &Storage| {
         let mut checked = storage.check_pages(0, 10_000)?;
@@ -207,8 +207,7 @@ fn a_check_finds_a_flipped_byte_in_any_page_of_records_also_behind_the_cache() {
 /// With a saved index, startup reads no old records. A record's checksum cannot reveal that page damage hides the
 /// record.
 #[test]
-fn a_leaf_that_lost_a_row_while_the_file_was_closed_is_refused_at_its_first_read_and_by_the_check()
-{
+fn leaf_with_lost_row_fails_first_read_and_page_check() {
     let (bytes, model) = with_branches();
     let medium = MemMedium::with_main(bytes);
     medium.open().unwrap().0.defragment().unwrap();
@@ -236,7 +235,7 @@ fn a_leaf_that_lost_a_row_while_the_file_was_closed_is_refused_at_its_first_read
 }
 
 #[test]
-fn the_check_finds_nothing_while_commits_use_the_pages_of_the_open_again() {
+fn page_check_passes_while_commits_reuse_pages() {
     let (medium, mut workload) = filled();
     let (storage, _) = medium.open().unwrap();
     for _ in 0..20 {
@@ -247,7 +246,7 @@ fn the_check_finds_nothing_while_commits_use_the_pages_of_the_open_again() {
 }
 
 #[test]
-fn writing_to_a_damaged_file_never_turns_into_wrong_data() {
+fn writing_to_corrupt_file_never_returns_wrong_data() {
     let (medium, workload) = filled();
     let bytes = medium.main_bytes();
     let model = workload.model;
@@ -308,7 +307,7 @@ fn has_records(leaf: &[u8], model: &Model) -> bool {
 }
 
 #[test]
-fn a_file_that_passes_the_start_with_a_flipped_bit_outside_its_records_loses_none_later() {
+fn undetected_metadata_bit_flip_loses_no_records_later() {
     let (bytes, model) = with_branches();
     let leaves = pages_of(&bytes, 1).filter(|page| !has_records(&bytes[*page..], &model));
     let pages = leaves.chain(pages_of(&bytes, 2));
@@ -339,7 +338,7 @@ fn a_file_that_passes_the_start_with_a_flipped_bit_outside_its_records_loses_non
 }
 
 #[test]
-fn records_can_be_read_from_a_file_whose_list_of_pages_to_free_is_damaged() {
+fn read_only_open_reads_records_despite_corrupt_freed_page_list() {
     let (bytes, model) = with_branches();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
@@ -362,7 +361,7 @@ fn records_can_be_read_from_a_file_whose_list_of_pages_to_free_is_damaged() {
 }
 
 #[test]
-fn a_scan_that_meets_a_leaf_in_the_place_of_another_misses_nothing_in_silence() {
+fn scan_over_misplaced_leaf_never_skips_records_silently() {
     let (bytes, model) = with_branches();
     let is_small = |page: &usize| bytes[page + 2] > 1 && has_records(&bytes[*page..], &model);
     let leaves: Vec<usize> = pages_of(&bytes, 1).filter(is_small).collect();
@@ -393,7 +392,7 @@ fn a_scan_that_meets_a_leaf_in_the_place_of_another_misses_nothing_in_silence() 
 }
 
 #[test]
-fn a_file_that_is_cut_at_any_length_counts_as_damaged() {
+fn file_truncated_at_any_length_is_reported_as_damaged() {
     let (medium, workload) = filled();
     let bytes = medium.main_bytes();
     for length in (0..=8192).chain((1..40).map(|part| bytes.len() * part / 40)) {
@@ -405,7 +404,7 @@ fn a_file_that_is_cut_at_any_length_counts_as_damaged() {
 }
 
 #[test]
-fn a_file_that_is_cut_while_it_is_open_counts_as_damaged() {
+fn file_truncated_while_open_is_reported_as_damaged() {
     let (medium, _) = filled();
     let options = etched_storage::Options { cache_bytes: 0, ..Default::default() };
     let (storage, _) = medium.open_with(options).unwrap();
@@ -415,7 +414,7 @@ fn a_file_that_is_cut_while_it_is_open_counts_as_damaged() {
 }
 
 #[test]
-fn a_flipped_bit_in_any_byte_of_the_header_is_harmless_or_counts_as_damage() {
+fn header_bit_flip_is_harmless_or_reported_as_damage() {
     let (medium, workload) = filled();
     for offset in 0..320 {
         let mut bytes = medium.main_bytes();
@@ -428,7 +427,7 @@ fn a_flipped_bit_in_any_byte_of_the_header_is_harmless_or_counts_as_damage() {
 }
 
 #[test]
-fn what_another_program_wrote_is_called_foreign_and_left_alone() {
+fn foreign_file_is_rejected_and_left_unmodified() {
     let mut bbolt = vec![0; 8192];
     bbolt[16..20].copy_from_slice(&0xED0C_DAEDu32.to_le_bytes());
     for (bytes, word) in
@@ -446,7 +445,7 @@ fn what_another_program_wrote_is_called_foreign_and_left_alone() {
 }
 
 #[test]
-fn a_redb_file_of_another_program_is_foreign() {
+fn foreign_redb_file_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
     drop(redb::Database::create(&path).unwrap());
@@ -455,7 +454,7 @@ fn a_redb_file_of_another_program_is_foreign() {
 }
 
 #[test]
-fn after_damage_was_met_a_commit_does_not_pretend() {
+fn commits_keep_failing_after_corruption() {
     let (medium, workload) = filled();
     let (storage, _) = medium.open().unwrap();
     let mut workload = Workload::after(workload.model, 1);

@@ -38,7 +38,7 @@ fn at(index: u64) -> Commit {
 }
 
 #[test]
-fn a_new_file_says_so_and_is_empty() {
+fn new_file_is_empty_and_reported_as_created() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
     let (storage, opened_state) = open(&path);
@@ -55,7 +55,7 @@ fn a_new_file_says_so_and_is_empty() {
 }
 
 #[test]
-fn a_missing_file_is_not_made_when_the_log_needs_it() {
+fn missing_file_is_an_error_without_create_option() {
     let directory = tempfile::tempdir().unwrap();
     let options = Options { create: false, ..Options::default() };
     let error = Storage::open(&directory.path().join("db"), options).unwrap_err();
@@ -64,7 +64,7 @@ fn a_missing_file_is_not_made_when_the_log_needs_it() {
 }
 
 #[test]
-fn everything_committed_comes_back_after_a_reopen() {
+fn committed_data_survives_reopen() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
     let mut workload = Workload::new(21);
@@ -80,7 +80,7 @@ fn everything_committed_comes_back_after_a_reopen() {
 }
 
 #[test]
-fn a_scan_gives_exactly_its_range_and_stops_when_told() {
+fn scan_returns_exact_range_and_stops_on_break() {
     let medium = MemMedium::default();
     let (storage, _) = medium.open().unwrap();
     let mut workload = Workload::new(8);
@@ -103,7 +103,7 @@ fn a_scan_gives_exactly_its_range_and_stops_when_told() {
 }
 
 #[test]
-fn threads_get_every_record_once_however_many_they_are() {
+fn parallel_scan_visits_every_record_once() {
     fn check<const THREADS: usize>(storage: &Storage, commit: &Commit) {
         let parts = scanned::<THREADS>(&storage.view()).unwrap();
         let mut found: Vec<_> = parts.into_iter().flatten().map(|(at, _)| at).collect();
@@ -126,7 +126,7 @@ fn threads_get_every_record_once_however_many_they_are() {
 }
 
 #[test]
-fn wanted_records_are_read_and_not_what_fills_pages_between_them() {
+fn sparse_reads_skip_pages_between_requested_records() {
     for (length, gap) in [(5000, 20), (5000, 2), (1500, 19), (100, 20), (100, 3), (100, 1)] {
         let medium = MemMedium::default();
         let (storage, _) = medium.open().unwrap();
@@ -152,7 +152,7 @@ fn wanted_records_are_read_and_not_what_fills_pages_between_them() {
 }
 
 #[test]
-fn a_scan_of_all_ends_when_one_of_its_threads_has_enough() {
+fn parallel_scan_stops_when_one_thread_breaks() {
     let medium = MemMedium::default();
     let (storage, _) = medium.open().unwrap();
     let mut commit = at(1);
@@ -171,7 +171,7 @@ fn a_scan_of_all_ends_when_one_of_its_threads_has_enough() {
 }
 
 #[test]
-fn a_view_stays_what_it_was_while_commits_go_on() {
+fn view_is_isolated_from_later_commits() {
     let medium = MemMedium::default();
     let (storage, _) = medium.open().unwrap();
     let mut workload = Workload::new(4);
@@ -189,7 +189,7 @@ fn a_view_stays_what_it_was_while_commits_go_on() {
 }
 
 #[test]
-fn many_readers_see_whole_commits_while_one_writes() {
+fn concurrent_readers_see_whole_commits() {
     let medium = MemMedium::default();
     let (storage, _) = medium.open().unwrap();
     let storage = Arc::new(storage);
@@ -231,7 +231,7 @@ fn many_readers_see_whole_commits_while_one_writes() {
 }
 
 #[test]
-fn what_goes_against_the_order_of_the_log_is_refused_and_changes_nothing() {
+fn out_of_order_commit_is_rejected_without_changes() {
     let medium = MemMedium::default();
     let (storage, _) = medium.open().unwrap();
     let mut workload = Workload::new(2);
@@ -259,7 +259,7 @@ fn what_goes_against_the_order_of_the_log_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn removed_records_are_gone_and_absent_ones_are_skipped() {
+fn remove_records_deletes_present_and_skips_absent_records() {
     let medium = MemMedium::default();
     let (storage, _) = medium.open().unwrap();
     let mut workload = Workload::new(6);
@@ -299,7 +299,7 @@ fn pages_stay_full_when_half_of_the_records_are_removed() {
 }
 
 #[test]
-fn a_removal_writes_at_most_a_page_for_each_record() {
+fn removal_writes_at_most_one_page_per_record() {
     for (length, step) in [(100, 30), (100, 100), (1000, 8), (1000, 12), (1500, 7), (3000, 4)] {
         let records = noise(std::iter::repeat_n(length, (2 << 20) / length));
         let (medium, storage) = store_with(&records);
@@ -320,8 +320,8 @@ fn a_removal_writes_at_most_a_page_for_each_record() {
 }
 
 #[test]
-fn any_list_of_removals_leaves_exactly_the_other_records() {
-    let mut random = Rng::for_test("any_list_of_removals_leaves_exactly_the_other_records");
+fn random_removals_leave_exactly_the_other_records() {
+    let mut random = Rng::for_test("random_removals_leave_exactly_the_other_records");
     for _ in 0..30 {
         let usual = random.pick(&[30, 600, 1500]);
         let subs = random.pick(&[1, 3, 500]);
@@ -356,7 +356,7 @@ fn any_list_of_removals_leaves_exactly_the_other_records() {
 }
 
 #[test]
-fn a_second_open_is_refused_until_the_first_is_gone() {
+fn second_open_is_rejected_until_first_is_dropped() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
     let first = open(&path).0;
@@ -367,7 +367,7 @@ fn a_second_open_is_refused_until_the_first_is_gone() {
 }
 
 #[test]
-fn a_copy_another_process_is_making_is_left_alone_and_a_stale_one_goes() {
+fn open_keeps_locked_copy_and_removes_stale_copy() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
     let copy = directory.path().join("db.new");
@@ -384,7 +384,7 @@ fn a_copy_another_process_is_making_is_left_alone_and_a_stale_one_goes() {
 }
 
 #[test]
-fn a_folder_that_is_missing_or_a_folder_at_the_place_of_the_file_is_one_line() {
+fn invalid_path_gives_one_line_error_with_path() {
     let directory = tempfile::tempdir().unwrap();
     for path in [directory.path().join("none/db"), directory.path().to_owned()] {
         let line = Storage::open(&path, Options::default()).unwrap_err().to_string();
@@ -409,7 +409,7 @@ fn set_format_version(path: &Path, format: u32) {
 }
 
 #[test]
-fn a_newer_format_is_refused_and_named() {
+fn newer_format_is_rejected_with_upgrade_hint() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
     drop(open(&path));
@@ -420,7 +420,7 @@ fn a_newer_format_is_refused_and_named() {
 }
 
 #[test]
-fn a_file_of_the_first_format_gets_the_present_one_with_what_older_builds_cannot_read() {
+fn format_1_file_is_upgraded_on_first_commit() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
     drop(open(&path));
@@ -441,7 +441,7 @@ fn a_file_of_the_first_format_gets_the_present_one_with_what_older_builds_cannot
 }
 
 #[test]
-fn large_records_that_repeat_take_a_part_of_their_bytes_and_are_read_whole_every_way() {
+fn compressible_records_shrink_and_round_trip_on_all_read_paths() {
     let directory = tempfile::tempdir().unwrap();
     let (storage, _) = open(&directory.path().join("db"));
     let object = |main: i64| {
@@ -478,7 +478,7 @@ fn noise(lengths: impl Iterator<Item = usize>) -> Vec<(Revision, Record)> {
 }
 
 #[test]
-fn records_that_are_larger_than_a_page_take_little_more_than_their_bytes() {
+fn multi_page_records_have_little_space_overhead() {
     for length in [4150, 5000, 10_300, 33_000, 100_000, 262_200, 1 << 20] {
         let (storage, _) = MemMedium::default().open().unwrap();
         let records = noise(std::iter::repeat_n(length, (2 << 20) / length));
@@ -498,7 +498,7 @@ fn records_that_are_larger_than_a_page_take_little_more_than_their_bytes() {
 }
 
 #[test]
-fn records_of_each_length_around_the_end_of_a_page_are_read_whole_every_way() {
+fn records_near_page_size_round_trip_on_all_read_paths() {
     let medium = MemMedium::default();
     let (storage, _) = medium.open().unwrap();
     let records = noise((4050..4080).chain(8120..8175).chain([10, 65_505, 65_506, 300_000]));
@@ -520,7 +520,7 @@ fn records_of_each_length_around_the_end_of_a_page_are_read_whole_every_way() {
 }
 
 #[test]
-fn a_part_that_is_missing_or_belongs_to_another_record_is_damage() {
+fn missing_or_swapped_record_part_is_reported_as_damage() {
     for is_missing in [true, false] {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("db");
@@ -544,7 +544,7 @@ fn a_part_that_is_missing_or_belongs_to_another_record_is_damage() {
 }
 
 #[test]
-fn a_row_lost_behind_our_back_is_found_at_open() {
+fn open_detects_externally_deleted_row() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
     let (storage, _) = open(&path);
@@ -564,7 +564,7 @@ fn a_row_lost_behind_our_back_is_found_at_open() {
 }
 
 #[test]
-fn defragmentation_shrinks_the_file_and_keeps_everything_also_for_readers_of_the_old_one() {
+fn defrag_shrinks_file_and_preserves_data_and_open_views() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
     let (storage, _) = open(&path);
@@ -588,7 +588,7 @@ fn defragmentation_shrinks_the_file_and_keeps_everything_also_for_readers_of_the
 }
 
 #[test]
-fn a_copy_follows_every_commit_made_while_it_grows() {
+fn defrag_includes_concurrent_commits() {
     for seed in 100..120 {
         println!("seed {seed}");
         let medium = MemMedium::default();
@@ -621,7 +621,7 @@ fn a_copy_follows_every_commit_made_while_it_grows() {
 }
 
 #[test]
-fn a_copy_that_is_given_up_or_may_not_be_durable_leaves_the_file_as_it_was() {
+fn aborted_defrag_leaves_file_unchanged() {
     let medium = MemMedium::default();
     let (storage, _) = medium.open().unwrap();
     let mut workload = Workload::new(37);
@@ -645,7 +645,7 @@ fn a_copy_that_is_given_up_or_may_not_be_durable_leaves_the_file_as_it_was() {
 }
 
 #[test]
-fn a_disk_that_fills_up_under_a_copy_costs_the_copy_only() {
+fn disk_full_during_defrag_aborts_only_the_defrag() {
     let medium = MemMedium::default();
     let (storage, _) = medium.open().unwrap();
     let mut workload = Workload::new(39);
@@ -672,7 +672,7 @@ fn a_disk_that_fills_up_under_a_copy_costs_the_copy_only() {
 }
 
 #[test]
-fn a_full_disk_refuses_a_commit_and_takes_the_next_one_after_space_was_made() {
+fn full_disk_rejects_commit_until_space_is_freed() {
     let medium = MemMedium::default();
     let (storage, _) = medium.open().unwrap();
     let mut workload = Workload::new(41);
@@ -691,7 +691,7 @@ fn a_full_disk_refuses_a_commit_and_takes_the_next_one_after_space_was_made() {
 }
 
 #[test]
-fn the_last_records_on_a_full_disk_take_space_that_others_leave_free() {
+fn deletions_may_use_margin_on_full_disk() {
     let medium = MemMedium::default();
     let (storage, _) = medium.open().unwrap();
     let mut workload = Workload::new(42);
@@ -718,7 +718,7 @@ fn the_last_records_on_a_full_disk_take_space_that_others_leave_free() {
 }
 
 #[test]
-fn the_space_for_records_of_any_length_is_known_before_they_are_written() {
+fn record_bytes_bounds_actual_space_for_all_lengths() {
     let mut random = Rng::new(44);
     for length in [30, 100, 600, 1500, 2100, 4000, 4060, 5000, 9000, 100_000] {
         let medium = MemMedium::default();
@@ -740,7 +740,7 @@ fn the_space_for_records_of_any_length_is_known_before_they_are_written() {
 }
 
 #[test]
-fn a_disk_that_fills_up_in_the_middle_says_that_the_handle_is_of_no_more_use() {
+fn disk_full_mid_commit_stops_storage_until_reopen() {
     let medium = MemMedium::default();
     let (storage, _) = medium.open().unwrap();
     let mut workload = Workload::new(43);
@@ -766,7 +766,7 @@ fn a_disk_that_fills_up_in_the_middle_says_that_the_handle_is_of_no_more_use() {
 }
 
 #[test]
-fn only_a_large_commit_is_synced_in_larger_pieces() {
+fn only_large_commits_use_longer_sync_interval() {
     const PIECE: usize = 64 << 10;
     let medium = MemMedium::default();
     // With a cache, redb would merge pages into writes that are longer than `PIECE`.

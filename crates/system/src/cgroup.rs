@@ -116,7 +116,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_lowest_limit_above_a_group_of_version_2_counts() {
+    fn cgroup_v2_uses_the_lowest_limit_of_all_ancestors() {
         let limits =
             [("a/b/memory.max", "max"), ("a/b/memory.high", "900"), ("a/memory.max", "700")];
         assert_eq!(memory_limit(system("0::/a/b", MOUNT_2, &limits).path()), Some(700));
@@ -125,7 +125,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_group_of_version_1_is_found_on_a_host_and_in_a_container() {
+    fn cgroup_v1_limit_is_found_on_a_host_and_in_a_container() {
         let groups = "5:cpu,cpuacct:/other\n4:memory:/pods/one\n0::/";
         let mount =
             |root| format!("35 30 0:31 {root} /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory");
@@ -138,7 +138,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_limit_of_a_hidden_parent_of_version_1_counts() {
+    fn cgroup_v1_limit_of_a_hidden_parent_applies() {
         let mount = "35 30 0:31 /task/app /sys/fs/cgroup rw - cgroup cgroup rw,memory";
         let unlimited = "9223372036854771712";
         for (inherited, expected) in [("400", Some(400)), (unlimited, None)] {
@@ -149,7 +149,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_mount_point_in_another_encoding_does_not_hide_the_limit() {
+    fn non_utf8_mount_point_does_not_hide_the_limit() {
         let root = version_2("700");
         let mounts = [MOUNT_2.as_bytes(), b"31 24 8:1 / /caf\xe9 rw - ext4 /dev/a rw\n"].concat();
         std::fs::write(root.path().join("proc/self/mountinfo"), mounts).unwrap();
@@ -157,7 +157,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_system_without_groups_has_no_limit() {
+    fn system_without_cgroups_has_no_limit() {
         assert_eq!(memory_limit(tempfile::tempdir().unwrap().path()), None);
     }
 }

@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_limit_of_memory_has_the_units_of_go() {
+    fn gomemlimit_is_parsed_with_go_units() {
         for (text, bytes) in [("7", 7), ("7B", 7), ("256MiB", 256 << 20), ("2GiB", 2 << 30)] {
             assert_eq!(memory_limit(text), Some(Some(bytes)), "{text}");
         }

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lower_limit_counts() {
+    fn lower_of_the_system_and_go_variable_limits_applies() {
         let memory = |cgroup, go_value| limits(cgroup, &[("GOMEMLIMIT", go_value)]).memory;
         assert_eq!(memory("max", ""), None);
         assert_eq!(memory("2048", "1KiB"), Some(Limit { value: 1024, source: "GOMEMLIMIT" }));
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn gomemlimit_sizes_the_budgets_but_is_no_hard_limit() {
+    fn gomemlimit_sizes_the_budgets_but_is_not_a_hard_limit() {
         for (cgroup, member_limit, limit, hard_limit) in [
             ("max", None, 1024, None),
             ("4096", None, 1024, Some(4096)),
@@ -226,14 +226,14 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_variable_is_named_and_ignored() {
+    fn invalid_go_variables_are_reported_and_ignored() {
         let read = limits("max", &[("GOMEMLIMIT", "1GB"), ("GOMAXPROCS", "0")]);
         assert_eq!((read.memory, read.cores.value), (None, 8));
         assert_eq!(read.ignored, [("GOMEMLIMIT", "1GB".into()), ("GOMAXPROCS", "0".into())]);
     }
 
     #[test]
-    fn budgets_shrink_with_the_limit_and_do_not_grow_beyond_their_maximum() {
+    fn budgets_scale_with_the_limit_up_to_a_maximum() {
         let requests = |limit| Budgets::for_limit(limit).requests / MIB;
         assert_eq!(requests(Some(256 * MIB)), 80);
         assert_eq!(requests(Some(1)), 20);

@@ -23,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_cache_leaves_memory_in_the_machine_and_in_the_cgroup() {
+    fn page_cache_size_is_limited_by_available_memory_and_the_cgroup() {
         for (limit, expected) in [("max", 3072), ("2048", 1024)] {
             let root = cgroup::tests::version_2(limit);
             assert_eq!(read(root.path()), None);

@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn every_change_is_refused_after_each_kind_of_replacement() {
+    fn writes_are_rejected_after_a_pinned_path_is_replaced() {
         let replacements: [fn(&Path); 4] = [
             |data| fs::rename(data, data.with_extension("old")).unwrap(),
             |data| fs::remove_dir_all(data).unwrap(),
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_arrives_after_the_check_is_not_reached() {
+    fn directory_swapped_in_after_the_check_is_not_modified() {
         let root = tempfile::tempdir().unwrap();
         let [data, old, file] = ["data", "old", "data/db"].map(|name| root.path().join(name));
         let at = pinned(&data).locate(&file).unwrap();
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn own_changes_a_deleted_file_and_a_directory_that_returns_are_no_replacement() {
+    fn own_renames_deleted_files_and_restored_directories_are_not_replacements() {
         let root = tempfile::tempdir().unwrap();
         let [data, moved] = ["data", "away"].map(|name| root.path().join(name));
         let pins = pinned(&data);
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn only_this_process_may_create_a_directory_that_was_absent() {
+    fn only_this_process_may_create_an_absent_pinned_directory() {
         let root = tempfile::tempdir().unwrap();
         let [own, foreign] = ["own", "foreign"].map(|name| root.path().join(name));
         let pins = PinnedPaths::default();

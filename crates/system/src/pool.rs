@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_that_is_dropped_in_the_queue_never_runs() {
+    fn task_dropped_while_queued_never_runs() {
         let pool = Pool::new("test", 1);
         let (gate, opened) = channel::<()>();
         let (sender, finished) = channel();

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_with_an_unknown_filter_keeps_its_priority() {
+    fn systemd_service_with_an_unknown_seccomp_filter_keeps_its_priority() {
         for (mode, environment, expected) in [
             (2, "INVOCATION_ID=a", false),
             (0, "INVOCATION_ID=a", true),

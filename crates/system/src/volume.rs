@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_named_user_and_group_and_a_capability_get_the_reserve() {
+    fn reserved_blocks_need_resuid_resgid_or_a_capability() {
         const HOST: &str = "  0  0 4294967295\n";
         for (options, user, capabilities, uid_map, expected) in [
             ("rw", 0, "0", HOST, true),
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn other_file_systems_have_no_reserve() {
+    fn only_ext4_mounts_have_reserved_block_options() {
         let mounts = "1 0 259:300 / / rw shared:1 - ext4 /dev/a rw,resuid=7\n2 1 8:1 / /b rw - btrfs /dev/b rw\n";
         let options = [0x11_032c, 0x801, 0x802].map(|device| ext4_options(mounts, device));
         assert_eq!(options, [Some("rw,resuid=7"), None, None]);

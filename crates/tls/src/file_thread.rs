@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_former_value_is_used_until_a_late_update_ends() {
+    fn old_value_is_used_until_a_slow_update_finishes() {
         let mut number = FileThread::new("test", 1_u32);
         let (release, released) = mpsc::channel::<u32>();
         assert_eq!(*number.update(move |number| *number += released.recv().unwrap()), 1);

@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_read_as_people_save_it() {
+    fn pem_key_parsing_tolerates_whitespace_bom_and_comments() {
         for text in [
             "-----BEGIN PUBLIC KEY-----\nAAEC\nAwQF\n-----END PUBLIC KEY-----\n",
             "-----BEGIN PUBLIC KEY-----\r\nAAEC\r\nAwQF\r\n-----END PUBLIC KEY-----",
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_file_without_a_readable_key_is_explained() {
+    fn unusable_key_file_error_states_the_cause() {
         let block = |label: &str, body: &str| {
             format!("-----BEGIN {label}-----\n{body}\n-----END {label}-----\n")
         };

@@ -293,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_tls_is_told_apart() {
+    fn plaintext_protocols_are_detected() {
         for (first, is) in [
             (&b"GET / HTTP/1.1\r\n"[..], Some(PlaintextProtocol::Http1)),
             (b"DELETE /v3", Some(PlaintextProtocol::Http1)),
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_certificates_are_told_in_the_words_of_go() {
+    fn certificate_errors_use_go_wording() {
         let at = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(seconds));
         let expired = CertificateError::ExpiredContext {
             time: at(1_700_000_000),

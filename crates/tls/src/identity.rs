@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_compared_label_by_label_without_case() {
+    fn hostname_is_matched_by_label_ignoring_case() {
         assert!(names_match(&["A.example"], "a.EXAMPLE"));
         assert!(names_match(&["a.example"], "a.example."));
         assert!(!names_match(&["a.example"], "b.a.example"));
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wildcard_stands_for_the_first_label_only() {
+    fn wildcard_matches_only_the_first_label() {
         assert!(names_match(&["*.example"], "a.example"));
         assert!(!names_match(&["*.example"], "b.a.example"));
         assert!(!names_match(&["*.example"], "example"));
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_compared_with_addresses_only() {
+    fn ip_address_matches_only_ip_sans() {
         assert!(names_match(&["127.0.0.1"], "127.0.0.1"));
         assert!(names_match(&["::1"], "[::1]"));
         assert!(names_match(&["127.0.0.1"], "::ffff:127.0.0.1"));

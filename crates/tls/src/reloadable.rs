@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_file_is_read_again_and_a_broken_one_is_not_taken() {
+    fn changed_file_is_reloaded_and_a_broken_one_is_ignored() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
         std::fs::write(&path, "one").unwrap();
@@ -283,14 +283,14 @@ mod tests {
     }
 
     #[test]
-    fn an_old_file_is_read_once() {
+    fn old_unchanged_file_is_read_once() {
         let (_directory, path) = file("one");
         let mut watched = Reloadable::new_at(&[&path], || text(&path), later(60)).unwrap();
         assert!(!watched.refresh_at(never, later(60)));
     }
 
     #[test]
-    fn a_file_of_today_is_read_until_another_change_would_show() {
+    fn recently_changed_file_is_reread_until_its_timestamp_is_reliable() {
         let (_directory, path) = file("one");
         date(&path, SystemTime::now() - Duration::from_secs(60));
         let mut watched = Reloadable::new(&[&path], || text(&path)).unwrap();
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_from_the_future_is_not_read_for_ever() {
+    fn file_with_a_future_mtime_is_not_reread_forever() {
         let (_directory, path) = file("one");
         date(&path, SystemTime::now() + Duration::from_secs(1 << 20));
         let mut watched = Reloadable::new(&[&path], || text(&path)).unwrap();
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_set_back_does_not_make_files_new_for_ever() {
+    fn clock_set_back_does_not_cause_endless_rereads() {
         let (_directory, path) = file("one");
         let clock_set_back = |seconds| {
             let moment = later(seconds);
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_file_is_parsed_once_until_it_changes() {
+    fn broken_file_is_parsed_once_until_it_changes() {
         let (_directory, path) = file("one");
         let mut watched = Reloadable::new(&[&path], || text(&path)).unwrap();
         std::fs::write(&path, "broken").unwrap();
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_could_not_be_read_is_tried_again_after_a_pause() {
+    fn unreadable_file_is_retried_after_a_delay() {
         let (_directory, path) = file("one");
         let mut watched = Reloadable::new(&[&path], || text(&path)).unwrap();
         std::fs::write(&path, "another").unwrap();

@@ -139,12 +139,12 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_without_names_may_come_from_anywhere() {
+    fn certificate_without_sans_is_accepted_from_any_address() {
         assert_eq!(check(&[], "192.0.2.9"), Ok(()));
     }
 
     #[test]
-    fn an_address_must_be_the_remote_one() {
+    fn ip_san_must_match_the_remote_address() {
         assert_eq!(check(&[REMOTE_IP], REMOTE_IP), Ok(()));
         assert_eq!(check(&[REMOTE_IP], "::ffff:10.0.0.1"), Ok(()));
         assert_eq!(
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_counts_by_reverse_look_up_or_by_its_addresses() {
+    fn dns_san_matches_by_reverse_or_forward_lookup() {
         assert_eq!(check(&["a.b.example"], REMOTE_IP), Ok(()));
         assert_eq!(check(&["alias.example"], REMOTE_IP), Ok(()));
         assert_eq!(check(&["10.0.0.2", "alias.example"], REMOTE_IP), Ok(()));
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wildcard_counts_in_any_depth_by_reverse_look_up_only() {
+    fn wildcard_san_matches_any_depth_by_reverse_lookup_only() {
         assert_eq!(check(&["*.example"], REMOTE_IP), Ok(()));
         assert!(check(&["*.other"], REMOTE_IP).is_err());
         assert!(check(&["*.example"], "192.0.2.9").is_err());

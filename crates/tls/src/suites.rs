@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn every_suite_with_a_name_is_in_the_cryptography() {
+    fn named_suites_match_the_crypto_provider() {
         let provider = aws_lc_rs::default_provider();
         for (name, suite) in SUITES {
             assert!(provider.cipher_suites.iter().any(|have| have.suite() == suite), "{name}");
@@ -149,21 +149,21 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_is_no_suite_is_refused_in_the_words_of_etcd() {
+    fn unknown_cipher_suite_is_rejected_with_the_etcd_message() {
         let error =
             check_names(&names(&["TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305", "X"])).unwrap_err();
         assert_eq!(error.to_string(), "unexpected TLS cipher suite \"X\"");
     }
 
     #[test]
-    fn a_suite_of_go_that_is_not_here_names_those_that_are() {
+    fn unsupported_go_cipher_suite_error_lists_the_supported_ones() {
         let error = check_names(&names(&["TLS_RSA_WITH_AES_128_CBC_SHA"])).unwrap_err().to_string();
         assert!(error.contains("TLS_RSA_WITH_AES_128_CBC_SHA"), "{error}");
         assert!(error.contains("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"), "{error}");
     }
 
     #[test]
-    fn suites_of_tls_13_stay_when_others_are_chosen() {
+    fn tls_1_3_suites_stay_enabled_when_others_are_configured() {
         let info = TlsInfo {
             cipher_suites: names(&["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"]),
             ..TlsInfo::default()
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_lie_between_the_smallest_and_the_largest() {
+    fn versions_are_limited_by_min_and_max() {
         let count = |min, max| {
             versions(&TlsInfo { min_version: min, max_version: max, ..TlsInfo::default() }).len()
         };

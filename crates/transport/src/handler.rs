@@ -434,7 +434,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bodies_share_what_all_may_have_and_give_it_back() {
+    fn large_bodies_share_a_byte_budget_and_release_it() {
         let all = AtomicU64::new(0);
         let mut large = BodyPermit { total: &all, bytes: 0 };
         assert!(large.try_grow(SMALL_BYTES) && all.load(Ordering::Relaxed) == 0);

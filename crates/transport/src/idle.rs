@@ -145,7 +145,7 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(5);
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_connection_ends_and_one_that_speaks_does_not() {
+    async fn idle_connection_times_out_and_an_active_one_does_not() {
         let (mut remote, local) = tokio::io::duplex(64);
         let mut local = IdleTimeout::new(local, LIMIT);
         for _ in 0..3 {
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_accepted_connection_may_be_silent_but_must_take_what_it_gets() {
+    async fn accepted_connection_times_out_on_blocked_writes_but_not_on_reads() {
         let (mut remote, local) = tokio::io::duplex(2);
         let mut local = IdleTimeout::for_writes(local, LIMIT);
         let silent = tokio::time::timeout(LIMIT * 10, local.read_u8()).await;

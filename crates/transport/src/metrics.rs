@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_histogram_counts_what_is_at_or_below_each_bound() {
+    fn histogram_buckets_are_cumulative_and_inclusive() {
         let metrics = Metrics::new(1);
         for seconds in [0.00005, 0.0001, 0.00015, 4.0] {
             metrics.peer(0xa).round_trips.observe(seconds);
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_and_addresses_that_are_made_up_cost_bounded_memory() {
+    fn tracked_peer_ids_and_addresses_are_bounded() {
         let metrics = Metrics::new(1);
         for number in 0..1000 {
             metrics.peer(number).count_sent_bytes(1);
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gauge_is_there_from_its_first_value_on() {
+    fn gauge_has_no_value_until_first_used() {
         let metrics = Metrics::new(1);
         let peer = metrics.peer(2);
         assert!(metrics.gather().is_empty());

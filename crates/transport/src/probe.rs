@@ -196,7 +196,7 @@ mod tests {
     use crate::tests::member::Member;
 
     #[test]
-    fn an_answer_says_the_time_in_the_words_of_go() {
+    fn probe_response_uses_the_go_time_format() {
         let ours = Bytes::from(response_body());
         let age = OffsetDateTime::now_utc() - parse(&ours).unwrap();
         assert!(age.whole_seconds() < 60);
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_probe_measures_the_way_and_the_clocks() {
+    async fn probe_measures_round_trip_time_and_clock_drift() {
         let member = Member::start(1).await;
         let target = Target::new(&member.url(), &mut request()).unwrap();
         let dialer = &member.transport.local.config.dialer;

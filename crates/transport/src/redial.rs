@@ -67,13 +67,13 @@ mod tests {
     }
 
     #[test]
-    fn attempts_back_off_to_the_usual_interval() {
+    fn redials_back_off_to_the_retry_interval() {
         assert_eq!(attempt_times([false; 6]), [0, 4, 16, 52, 152, 252]);
         assert_eq!(Redial::default().next_pause(true), RETRY_INTERVAL);
     }
 
     #[test]
-    fn a_refusal_is_confirmed_quickly_but_not_forever() {
+    fn refused_connection_is_retried_quickly_for_a_limited_time() {
         assert_eq!(attempt_times([false, true, true, false, false]), [0, 5, 10, 46, 146]);
         assert_eq!(
             attempt_times([false, false, false, true, true, false]),

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_look_up_that_hangs_blocks_neither_dials_nor_other_work() {
+    fn hanging_dns_lookup_blocks_neither_dials_nor_other_work() {
         run(async {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_looked_up_for_each_dial_and_its_last_addresses_serve_when_that_fails() {
+    fn name_is_resolved_per_dial_with_cached_addresses_as_fallback() {
         run(async {
             tokio::time::pause();
             // While a blocking task runs, a paused clock does not jump to `FALLBACK_TIMEOUT`.

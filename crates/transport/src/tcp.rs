@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_looked_up_without_a_thread_of_tokio() {
+    fn dns_lookup_does_not_use_a_tokio_blocking_thread() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = format!("localhost:{}", listener.local_addr().unwrap().port());
         let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -127,7 +127,7 @@ mod tests {
     /// Linux drops a SYN while the backlog is full. The paused clock does not advance TCP's own timer.
     #[cfg(target_os = "linux")]
     #[tokio::test(start_paused = true)]
-    async fn another_attempt_follows_a_lost_syn() {
+    async fn connect_is_retried_after_a_lost_syn() {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let listener = socket.listen(0).unwrap().into_std().unwrap();
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn the_families_take_turns() {
+    fn address_families_are_interleaved() {
         let list = |text: &str| text.split(' ').map(|one| one.parse().unwrap()).collect::<Vec<_>>();
         let sorted = interleave_families(list("[::1]:1 [::1]:2 [::1]:3 127.0.0.1:4"));
         assert_eq!(sorted, list("[::1]:1 127.0.0.1:4 [::1]:2 [::1]:3"));

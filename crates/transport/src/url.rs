@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_taken_apart_and_others_refused_in_etcds_words() {
+    fn peer_urls_are_parsed_or_rejected_with_etcd_messages() {
         let tcp = |host: &str, port| Address::Tcp { host: host.to_owned(), port };
         for (text, secure, address) in [
             ("http://127.0.0.1:2380", false, tcp("127.0.0.1", 2380)),
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_urls_have_a_scheme_a_host_and_a_port_and_no_path() {
+    fn peer_urls_need_a_scheme_host_and_port_and_no_path() {
         let read = |urls: &[&str]| {
             peer_urls(&urls.iter().map(|url| (*url).to_owned()).collect::<Vec<_>>())
         };
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_address_is_left_for_the_next_once() {
+    fn picker_advances_once_per_failed_url() {
         let urls = PeerUrl::parse_all(&["http://a:1", "http://b:1"]).unwrap();
         let picker = Picker::new(urls.clone());
         picker.unreachable(&urls[0]);

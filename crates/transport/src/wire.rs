@@ -228,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_hex_digits_and_nothing_else() {
+    fn parse_id_accepts_only_hex_digits() {
         assert_eq!(parse_id("8E9e05c52164694d"), Some(0x8e9e_05c5_2164_694d));
         for bad in ["", "+1", "0x1", "1_0", "10000000000000000", "g"] {
             assert_eq!(parse_id(bad), None, "{bad:?}");

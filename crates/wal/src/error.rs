@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sector_that_cannot_be_read_is_damage_and_a_failed_write_is_not() {
+    fn eio_on_read_is_damage_but_write_error_is_not() {
         let is_damage = |(action, code)| {
             Error::io(action, "wal", io::Error::from_raw_os_error(code)).is_damage()
         };

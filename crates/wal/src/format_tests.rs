@@ -28,7 +28,7 @@ fn data(frame: &[u8], len: usize) -> Bytes {
 }
 
 #[test]
-fn a_log_begins_with_a_checksum_record_of_value_zero() {
+fn log_starts_with_zero_crc_record() {
     let bytes = encoded(|encoder| encoder.segment_head(b"\x08\x01\x10\x02"));
     assert_eq!(bytes[..16], *b"\x04\0\0\0\0\0\0\x84\x08\x04\x10\0\0\0\0\0");
     // Metadata: length 14 (type, checksum of five bytes, data), two bytes of padding.
@@ -37,7 +37,7 @@ fn a_log_begins_with_a_checksum_record_of_value_zero() {
 }
 
 #[test]
-fn a_normal_entry_has_no_type_and_an_empty_one_no_data() {
+fn entry_encoding_omits_default_type_and_empty_data() {
     let normal =
         Entry { term: 2, index: 300, data: Bytes::from_static(b"abc"), ..Entry::default() };
     let bytes = encoded(|encoder| encoder.entry(&normal));
@@ -50,7 +50,7 @@ fn a_normal_entry_has_no_type_and_an_empty_one_no_data() {
 }
 
 #[test]
-fn states_and_snapshots_keep_their_zeros() {
+fn hard_state_and_snapshot_encode_zero_fields() {
     let state = HardState { term: 1, vote: 0, commit: 1 };
     let bytes = encoded(|encoder| encoder.state(&state));
     assert_eq!(data(&bytes, 6), b"\x08\x01\x10\0\x18\x01".as_slice());
@@ -63,7 +63,7 @@ fn states_and_snapshots_keep_their_zeros() {
 }
 
 #[test]
-fn what_etcd_wrote_before_3_7_is_read_too() {
+fn entries_written_before_etcd_3_7_are_decoded() {
     let entry = |bytes: &'static [u8]| decode_entry(&Bytes::from_static(bytes));
     let expected = Entry { term: 2, index: 3, data: Bytes::from_static(b"x"), ..Entry::default() };
     assert_eq!(entry(b"\x08\0\x10\x02\x18\x03\x22\x01x"), Ok(expected.clone()));
@@ -72,7 +72,7 @@ fn what_etcd_wrote_before_3_7_is_read_too() {
 }
 
 #[test]
-fn a_message_of_another_kind_or_with_a_field_too_many_does_not_decode() {
+fn wrong_message_type_or_extra_field_fails_to_decode() {
     let entry = |bytes: &'static [u8]| decode_entry(&Bytes::from_static(bytes)).is_err();
     let state = |bytes: &'static [u8]| decode_state(&Bytes::from_static(bytes)).is_err();
     let snapshot = |bytes: &'static [u8]| decode_snapshot(&Bytes::from_static(bytes)).is_err();
@@ -109,7 +109,7 @@ fn read_all(path: &Path) -> (Vec<Record>, u64) {
 }
 
 #[test]
-fn records_of_etcd_encode_to_the_same_bytes_again() {
+fn etcd_records_reencode_to_identical_bytes() {
     let written = std::fs::read(FIXTURE).unwrap();
     let (records, end) = read_all(Path::new(FIXTURE));
     assert_eq!(end, written.len() as u64);
@@ -139,7 +139,7 @@ fn records_of_etcd_encode_to_the_same_bytes_again() {
 }
 
 #[test]
-fn an_entry_has_a_term_and_an_index_and_a_frame_has_a_record() {
+fn zero_term_zero_index_and_empty_frame_are_invalid() {
     for data in [b"\x10\x00\x18\x01", b"\x10\x01\x18\x00"] {
         assert!(decode_entry(&Bytes::from_static(data)).is_err(), "{data:?}");
     }

@@ -134,7 +134,7 @@ mod tests {
     use crate::{Options, SnapshotMark, Wal};
 
     #[test]
-    fn overwritten_entries_are_left_out_and_a_received_snapshot_is_a_gap() {
+    fn stream_skips_overwritten_entries_and_stops_at_received_snapshot() {
         let directory = tempfile::tempdir().unwrap();
         let dir = directory.path().join("wal");
         let mut wal = Wal::create(RealDisk, &dir, b"m", &Options::default()).unwrap();

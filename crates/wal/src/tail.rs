@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn one_byte_among_zeros_is_seen_wherever_it_lies() {
+    fn is_zeros_detects_nonzero_byte_at_any_position() {
         for len in [0, 1, 63, 64, 65, 200] {
             let mut bytes = vec![0; len];
             assert!(is_zeros(&bytes));
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn one_write_is_states_then_entries_and_a_state_or_one_snapshot() {
+    fn single_write_is_states_then_entries_and_state_or_one_snapshot() {
         use crate::record::{ENTRY as E, SNAPSHOT as M, STATE as S};
         for kinds in [&[S, S, E, E, S][..], &[E], &[S], &[S, M], &[E, S]] {
             assert!(fits(kinds), "{kinds:?}");

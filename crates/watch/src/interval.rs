@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_finds_exactly_the_ranges_that_hold_it_after_any_inserts_and_removals() {
+    fn lookup_matches_model_after_random_inserts_and_removals() {
         let mut random = 7_u64;
         let mut next = |bound: u64| {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);

@@ -161,7 +161,7 @@ mod tests {
         "curve":[{"seconds":1,"operations":5,"memory_bytes":6,"disk_bytes":7}]}"#;
 
     #[test]
-    fn parts_values_and_curve_are_read() {
+    fn report_parses_parts_values_and_curve() {
         let report = parse(REPORT.as_bytes()).unwrap();
         let part = report.part("puts").unwrap();
         let bits = |number: f64| number.to_bits();
@@ -172,13 +172,13 @@ mod tests {
     }
 
     #[test]
-    fn a_part_that_lacks_a_figure_makes_no_report() {
+    fn report_with_missing_field_fails_to_parse() {
         assert!(parse(REPORT.replace("p99_ms", "p98_ms").as_bytes()).is_none());
         assert!(parse(b"").is_none());
     }
 
     #[test]
-    fn what_was_not_told_is_an_error_that_names_it() {
+    fn missing_part_or_value_error_names_it() {
         let report = parse(REPORT.as_bytes()).unwrap();
         assert!(report.part("during").unwrap_err().contains("during"));
         assert!(report.value("leases").unwrap_err().contains("leases"));

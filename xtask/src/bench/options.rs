@@ -150,14 +150,14 @@ mod tests {
     }
 
     #[test]
-    fn scenarios_and_numbers_are_chosen_by_name() {
+    fn arguments_select_scenarios_and_set_scale() {
         let scale = options("keys --keys 5 --rounds 4").unwrap().scale;
         assert_eq!((scale.rounds, scale.keys), (4, 5));
         assert_eq!(chosen("keys put-100 --keys 5", 0), ["put-100", "keys"]);
     }
 
     #[test]
-    fn a_group_is_all_of_its_scenarios_and_no_name_is_everything() {
+    fn group_name_selects_its_scenarios_and_no_name_selects_defaults() {
         assert_eq!(chosen("history", 0), ["resume", "compact", "defrag"]);
         let others =
             GROUPS.iter().filter(|group| !group.many_clients && !LONG.contains(&group.name));
@@ -166,14 +166,14 @@ mod tests {
     }
 
     #[test]
-    fn loads_of_many_clients_are_asked_for_by_one_name_and_may_be_fewer() {
+    fn clients_selects_many_client_scenarios_and_only_filters_them() {
         assert!(chosen("clients", 0).contains(&"mixed"));
         assert_eq!(chosen("clients --only lock", 0), ["lock", "leader-lock", "followers-lock"]);
         assert_eq!(chosen("clients-alone --only lock", 0), ["lock"]);
     }
 
     #[test]
-    fn floods_run_only_when_they_are_asked_for() {
+    fn flood_scenarios_run_only_on_request() {
         assert_eq!(chosen("floods --only lists", 0).len(), 3);
         for line in ["", "clients"] {
             assert!(chosen(line, 0).iter().all(|name| !name.contains("flood")), "{line}");
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn all_that_the_documents_show_is_asked_for_by_one_word() {
+    fn page_selects_all_documented_scenarios() {
         let first = chosen("page", 0);
         assert!(
             ["put-100", "keys", "hang", "moving", "flood-lists"]
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn the_headline_is_one_scenario_in_each_round() {
+    fn headline_runs_kubernetes_scenario_in_every_round() {
         for line in ["headline", "kubernetes"] {
             assert_eq!(chosen(line, 2), ["kubernetes"]);
         }
@@ -203,19 +203,19 @@ mod tests {
     }
 
     #[test]
-    fn what_takes_minutes_runs_in_the_first_round_only() {
+    fn long_scenarios_run_only_in_first_round() {
         assert_eq!(chosen("churn", 0), ["churn"]);
         assert!(chosen("churn", 1).is_empty());
     }
 
     #[test]
-    fn the_short_form_may_be_changed_by_words_before_it() {
+    fn explicit_options_override_short_in_any_position() {
         let scale = options("--keys 7 --short").unwrap().scale;
         assert_eq!((scale.keys, scale.rounds), (7, Scale::SHORT.rounds));
     }
 
     #[test]
-    fn an_unknown_word_is_refused_with_the_known_ones() {
+    fn unknown_argument_error_lists_valid_names() {
         assert!(options("--kesy 5").err().unwrap().contains("put-100"));
         assert!(options("--keys none").is_err());
     }

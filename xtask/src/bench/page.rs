@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_has_a_place_for_each_table_and_only_scenarios_that_there_are() {
+    fn page_has_all_tables_and_references_only_existing_scenarios() {
         let table = measured("keys", "memory when loaded", [30.0, 60.0]);
         let filled = fill(&page(), &table).unwrap();
         assert!(
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_changes_only_the_rows_that_it_has_measured() {
+    fn fill_updates_only_measured_rows() {
         let table = measured(HEADLINE, "CPU per write at 2,000/s", [300.0, 1000.0]);
         let page = page();
         let filled = fill(&page, &table).unwrap();

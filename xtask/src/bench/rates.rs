@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_maximum_of_etcd_sets_the_rate_of_both() {
+    fn first_etcd_maximum_sets_rate_for_both_servers() {
         let mut rates = Rates::default();
         assert_eq!(rates.rate("put", true, 1000.0), Ok(700.0));
         assert_eq!(rates.rate("put", false, 9000.0), Ok(700.0));
@@ -44,13 +44,13 @@ mod tests {
     }
 
     #[test]
-    fn without_etcd_there_is_no_rate() {
+    fn rate_requires_etcd_measurement() {
         assert!(Rates::default().rate("put", false, 9000.0).is_err());
         assert!(Rates::default().rate("put", true, 0.0).is_err());
     }
 
     #[test]
-    fn scenarios_have_rates_of_their_own() {
+    fn rates_are_per_scenario() {
         let mut rates = Rates::default();
         rates.rate("put", true, 1000.0).unwrap();
         assert!(rates.rate("get", false, 1.0).is_err());

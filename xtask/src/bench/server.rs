@@ -373,14 +373,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_process_has_used_processor_time_or_none_but_never_less() {
+    fn cpu_seconds_is_monotonic() {
         let stat = "/proc/self/stat";
         let before = cpu_seconds(stat).unwrap();
         assert!(cpu_seconds(stat).unwrap() >= before);
     }
 
     #[test]
-    fn only_an_answer_of_200_is_healthy() {
+    fn only_http_200_is_healthy() {
         for (status, healthy) in [("200 OK", true), ("503 Service Unavailable", false)] {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let endpoint = listener.local_addr().unwrap().to_string();
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_preallocated_file_counts_as_what_it_takes() {
+    fn bytes_on_disk_excludes_sparse_regions() {
         let directory = tempfile::tempdir().unwrap();
         let inner = directory.path().join("inner");
         std::fs::create_dir(&inner).unwrap();

@@ -151,18 +151,18 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_after_a_completed_fdatasync_is_safe() {
+    fn response_after_completed_fdatasync_is_safe() {
         assert_eq!(check_lines(&[READ, SYNC, RESPONSE]), (1, 0, 1));
     }
 
     #[test]
-    fn an_answer_without_one_is_not() {
+    fn response_without_preceding_fdatasync_is_unsafe() {
         assert_eq!(check_lines(&[READ, RESPONSE, SYNC]), (1, 1, 1));
         assert_eq!(check_lines(&[SYNC, READ, RESPONSE]), (1, 1, 0));
     }
 
     #[test]
-    fn an_fdatasync_that_began_before_the_request_or_has_not_completed_does_not_count() {
+    fn early_or_unfinished_fdatasync_does_not_count() {
         let begins = "8 fdatasync(5</data/member/wal/0.wal> <unfinished ...>\n";
         let completes = "8 <... fdatasync resumed>) = 0\n";
         assert_eq!(check_lines(&[begins, READ, completes, RESPONSE]).1, 1);
@@ -171,19 +171,19 @@ mod tests {
     }
 
     #[test]
-    fn one_of_another_file_does_not_count() {
+    fn fdatasync_of_other_file_does_not_count() {
         let other = "8 fdatasync(6</data/member/snap/db>) = 0\n";
         assert_eq!(check_lines(&[READ, other, RESPONSE]), (1, 1, 0));
     }
 
     #[test]
-    fn a_failed_one_does_not_count() {
+    fn failed_fdatasync_does_not_count() {
         let failed = "8 fdatasync(5</data/member/wal/0.wal>) = -1 EIO (Input/output error)\n";
         assert_eq!(check_lines(&[READ, failed, RESPONSE]).1, 1);
     }
 
     #[test]
-    fn a_write_that_begins_too_early_is_seen_though_it_ends_late() {
+    fn response_started_before_fdatasync_is_unsafe() {
         let begins =
             "7 write(11<TCP:[127.0.0.1:2379->127.0.0.1:5000]>, \"\"..., 90 <unfinished ...>\n";
         let ends = "7 <... write resumed>) = 90\n";
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn small_frames_and_other_connections_are_no_answers() {
+    fn small_frames_and_other_connections_are_not_responses() {
         let small = RESPONSE.replace("= 90", "= 47");
         let peer = RESPONSE.replace("2379->", "9999->");
         assert_eq!(check_lines(&[READ, &small, &peer, SYNC, RESPONSE]), (1, 0, 1));

@@ -109,28 +109,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bound_itself_is_met() {
+    fn value_at_bound_meets_target() {
         assert_eq!(Bound::RatioAtMost(0.5).check(9.0, 0.5, true), TargetOutcome::Met);
         assert_eq!(Bound::RatioAtLeast(1.5).check(9.0, 1.5, true), TargetOutcome::Met);
         assert_eq!(Bound::AtMost(9.0).check(9.0, f64::NAN, true), TargetOutcome::Met);
     }
 
     #[test]
-    fn what_is_beyond_it_is_missed() {
+    fn value_beyond_bound_misses_target() {
         assert_eq!(Bound::RatioAtMost(0.5).check(0.1, 0.51, true), TargetOutcome::Missed);
         assert_eq!(Bound::RatioAtLeast(1.5).check(2.0, 1.4, true), TargetOutcome::Missed);
         assert_eq!(Bound::AtMost(9.0).check(9.1, 0.1, true), TargetOutcome::Missed);
     }
 
     #[test]
-    fn a_small_figure_is_not_behind_whatever_its_ratio() {
+    fn not_behind_target_ignores_ratio_for_small_values() {
         assert_eq!(Bound::NotBehind(1.0).check(0.9, 30.0, true), TargetOutcome::Met);
         assert_eq!(Bound::NotBehind(1.0).check(1.1, 2.1, true), TargetOutcome::Missed);
         assert_eq!(Bound::NotBehind(1.0).check(50.0, 1.9, true), TargetOutcome::Met);
     }
 
     #[test]
-    fn without_a_figure_or_at_a_small_size_nothing_is_said() {
+    fn outcome_is_unknown_without_value_or_at_reduced_scale() {
         assert_eq!(Bound::RatioAtMost(0.5).check(0.1, f64::NAN, true), TargetOutcome::Unknown);
         assert_eq!(Bound::AtMostWhenFull(9.0).check(1.0, 1.0, false), TargetOutcome::Unknown);
         assert_eq!(Bound::AtMostWhenFull(9.0).check(10.0, 1.0, true), TargetOutcome::Missed);
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn words_have_no_needless_zeros() {
+    fn target_text_has_no_trailing_zeros() {
         assert_eq!(Bound::RatioAtMost(1.0 / 3.0).text(), "ratio <= 0.333");
         assert_eq!(Bound::AtMost(250.0).text(), "<= 250");
     }

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_test_says_what_stands_in_it_and_in_what_it_names_but_not_what_its_neighbours_say() {
+    fn test_text_includes_referenced_items_but_not_other_tests() {
         for (path, text) in [
             (
                 "crates/a/src/lib.rs",
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_inside_of_a_longer_one_is_not_said() {
+    fn name_matches_only_as_whole_word() {
         assert!(mentions("\"--cors=a\"", "cors") && mentions("c.KV.Range(", "Range"));
         assert!(
             !mentions("RangeStream", "Range")

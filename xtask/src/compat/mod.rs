@@ -114,12 +114,12 @@ mod tests {
     }
 
     #[test]
-    fn the_document_is_what_the_rows_say() {
+    fn compat_document_matches_table_data() {
         crate::files::assert_no_failures(&check(&tracked_files().unwrap()));
     }
 
     #[test]
-    fn a_table_is_written_between_its_marks_and_only_there() {
+    fn render_replaces_only_text_between_markers() {
         let tables = table::parse(DATA_TEXT).unwrap();
         let written = render(&document("old\n"), &tables).unwrap();
         let table = "| service | call | state |\n| --- | --- | --- |\n| KV | Txn | part 5 |\n";
@@ -144,14 +144,14 @@ mod tests {
     }
 
     #[test]
-    fn a_table_of_plain_rows_needs_no_markers_and_leaves_no_stale_rows() {
+    fn table_of_plain_rows_needs_no_markers_and_clears_stale_rows() {
         let tables = table::parse(&DATA_TEXT.replace("part 5", "yes")).unwrap();
         assert_eq!(render("no markers", &tables).unwrap(), "no markers");
         assert_eq!(render(&document("old\n"), &tables).unwrap(), document(""));
     }
 
     #[test]
-    fn a_yes_needs_a_test_that_is_there_and_says_the_name() {
+    fn supported_row_requires_existing_test_that_mentions_it() {
         let go = |body: &str| {
             file(
                 "compat-tests/api/kv_test.go",

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_region_of_the_functions_that_were_entered_counts_once_and_tests_do_not() {
+    fn coverage_counts_regions_of_entered_functions_once_and_skips_tests() {
         let function = |name: &str, file: &str, counts: [u64; 3]| {
             let regions: Vec<_> = (1..).zip(counts).map(|(line, n)| [line, 5, 9, 9, n]).collect();
             json!({"name": name, "filenames": [file], "count": counts[0], "regions": regions})

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn minutes_and_targets_may_be_said_and_nothing_else() {
+    fn arguments_accept_only_minutes_and_targets() {
         assert_eq!(parse(&[]), Ok((1, "fuzzed_".to_owned())));
         assert_eq!(parse(&["json", "--minutes", "5"]), Ok((5, "fuzzed_json".to_owned())));
         assert_eq!(parse(&["fuzzed_json"]), Ok((1, "fuzzed_json".to_owned())));
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_tests_that_have_the_targets_are_built() {
+    fn only_packages_with_fuzz_targets_are_built() {
         let built = |files| Vec::from_iter(packages(files)).join(" ");
         assert_eq!(
             built("crates/etched/src/a.rs\ncrates/etched/src/b.rs\n"),
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_libfuzzer_has_not_ended_has_no_number_of_inputs() {
+    fn input_count_is_none_without_libfuzzer_stats() {
         assert_eq!(inputs("running 1 test\nstat::number_of_executed_units: 512\n"), Some(512));
         assert_eq!(inputs("running 1 test\ntest result: ok\n"), None);
     }

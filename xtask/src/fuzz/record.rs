@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn inputs_add_up_and_the_last_coverage_counts() {
+    fn record_sums_inputs_and_keeps_latest_coverage() {
         let row = |name: &str, reached| Row {
             name: name.to_owned(),
             inputs: 7,

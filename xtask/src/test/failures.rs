@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_kept_with_the_lines_after_it() {
+    fn failure_is_kept_with_following_lines() {
         for report in ["FAIL TestA", "    --- FAIL: TestA/b (0.0s)", "---- a::b stdout ----"] {
             let lines = ["pass TestB", report, "    got 1, want 2"];
             assert_eq!(kept(&lines), lines[1..]);
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_ends_with_its_command_or_the_next_test_and_is_not_repeated() {
+    fn failure_report_ends_at_command_end_or_next_test() {
         let mut failures = Failures::default();
         assert_eq!(["built", "error: a", "b"].map(|line| failures.line(line)), [false, true, true]);
         assert_eq!(failures.end_command(), "");
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stage_that_fails_everywhere_keeps_a_bounded_number_of_lines() {
+    fn kept_failure_lines_are_bounded() {
         assert_eq!(kept(&["FAIL TestA"; 1000]).len(), MAX_KEPT_PER_STAGE);
     }
 }

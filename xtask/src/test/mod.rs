@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn each_set_begins_with_the_smaller_one_and_none_searches_with_new_seeds() {
+    fn each_set_extends_the_smaller_set_and_excludes_search() {
         let gate = selected(&["gate"]);
         let all = selected(&["all"]);
         assert!(gate.starts_with(&selected(&[])) && all.starts_with(&gate));
@@ -129,13 +129,13 @@ mod tests {
     }
 
     #[test]
-    fn a_name_selects_all_rows_of_its_stage_once_and_an_unknown_name_is_refused() {
+    fn stage_name_selects_its_rows_once_and_unknown_name_is_rejected() {
         assert_eq!(selected(&["kube", "rust", "kube"]), ["rust", "rust", "kube"]);
         assert!(select(&["rust", "rost"]).is_err_and(|error| error.contains("rost")));
     }
 
     #[test]
-    fn each_stage_is_described_for_contributors() {
+    fn every_stage_is_documented() {
         let page = std::fs::read_to_string(crate::root().join("compat-tests/README.md")).unwrap();
         for stage in STAGES {
             assert!(page.contains(&format!("| `{}` |", stage.name)), "{}", stage.name);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_set_all_asks_for_all_repetitions() {
+    fn only_the_all_set_enables_etched_test_all() {
         for is_all in [false, true] {
             let jobs = jobs(&select(&["robust"]).unwrap(), true, is_all);
             let mut variables = jobs.last().unwrap().commands[0].get_envs();
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_failed_build_ends_the_run() {
+    fn only_build_failure_aborts_the_run() {
         let allowed = Allowed { missing_prerequisites: false, missing_extra_builds: false };
         let failing = |name| Job { name, commands: vec![Command::new("false")], allowed };
         let outcomes = run_jobs(vec![failing("rust"), failing(BUILD), failing("compat")]);

@@ -181,12 +181,12 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_fails_silently_is_one_failure() {
+    fn silent_command_failure_counts_as_one_failure() {
         assert_eq!(run_command(shell("exit 3")), Totals { failed: 1, ..Totals::default() });
     }
 
     #[test]
-    fn a_failure_comes_with_its_last_words_and_a_command_that_repeats_it() {
+    fn failure_shows_last_output_and_rerun_command() {
         let mut command = shell(r#"echo "it's $WORD in $PWD"; exit 3"#);
         command.env("WORD", "a b").current_dir("/");
         let outcome = Job { name: "compat", commands: vec![command], allowed: STRICT }.run();
@@ -197,13 +197,13 @@ mod tests {
     }
 
     #[test]
-    fn a_failing_command_keeps_its_own_count() {
+    fn failing_command_keeps_its_reported_totals() {
         let command = shell("echo '1 passed, 2 failed, 0 skipped'; exit 1");
         assert_eq!(run_command(command), Totals { passed: 1, failed: 2, skipped: 0 });
     }
 
     #[test]
-    fn a_skipped_test_fails_unless_its_capability_may_be_missing() {
+    fn skip_counts_as_failure_unless_capability_is_optional() {
         for (output, failed) in [
             ("--- SKIP: TestNew (0.00s)", 1),
             ("0 passed, 0 failed, 1 skipped", 1),
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stage_goes_on_after_a_failure_and_adds_up_its_commands() {
+    fn stage_continues_after_failure_and_sums_totals() {
         let commands = vec![shell("exit 1"), shell("echo '2 passed, 0 failed'")];
         let outcome = Job { name: "compat", commands, allowed: STRICT }.run();
         assert_eq!(outcome.totals, Totals { passed: 2, failed: 1, skipped: 0 });

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn the_name_and_the_capability_are_read_from_each_runner() {
+    fn skip_name_and_capability_are_parsed_for_all_runners() {
         let mut skips = Skips::default();
         for (line, found) in [
             ("SKIP TestA/b: [needs root]", Some(skip("TestA/b", Some("root")))),
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_skip_is_allowed_by_the_kind_of_its_capability() {
+    fn skip_is_allowed_by_capability_kind() {
         let allowed = |missing_prerequisites, missing_extra_builds| {
             [None, Some("root"), Some("etcd-3.8"), Some("$LONG")].map(|need| {
                 Allowed { missing_prerequisites, missing_extra_builds }

@@ -292,7 +292,7 @@ fn robust() -> Vec<Command> {
 
 /// The few fault scenarios with clients that need no compiler. The stage `faults` has all scenarios and clients.
 fn applications() -> Vec<Command> {
-    vec![suites(&["--only=ScriptsKeep|AHolding", "faults"])]
+    vec![suites(&["--only=ScriptsKeep|TestHolding", "faults"])]
 }
 
 /// Tests the fixtures that start a server: the pytest fixture, run from source, and the Go package.

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn results_of_several_test_binaries_are_added() {
+    fn results_of_test_binaries_are_summed() {
         let first = "test result: ok. 12 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; finished in 0.01s";
         let second = "test result: FAILED. 3 passed; 2 failed; 0 ignored; 0 measured; 0 filtered out; finished in 0.01s";
         let sum = Totals { passed: 15, failed: 2, skipped: 1 };
@@ -96,20 +96,20 @@ mod tests {
     }
 
     #[test]
-    fn a_rust_test_that_skips_itself_has_not_passed() {
+    fn self_skipping_rust_test_counts_as_skipped() {
         let result = "test result: ok. 2 passed; 0 failed; 0 ignored";
         let sum = Totals { passed: 3, failed: 0, skipped: 1 };
         assert_eq!(totals(&["--- SKIP: a: [needs zsh]", result, result]), sum);
     }
 
     #[test]
-    fn of_plain_lines_the_last_one_counts() {
+    fn last_plain_summary_line_wins() {
         let sum = Totals { passed: 9, failed: 1, skipped: 4 };
         assert_eq!(totals(&["crash: 3 passed, 0 failed", "9 passed, 1 failed, 4 skipped"]), sum);
     }
 
     #[test]
-    fn tests_of_go_count_without_their_subtests() {
+    fn go_subtests_are_not_counted() {
         let lines =
             ["=== RUN   TestA", "--- PASS: TestA (0.0s)", "    --- FAIL: TestA/b (0.0s)", "ok"];
         assert_eq!(totals(&lines), Totals { passed: 1, ..Totals::default() });
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn other_lines_count_for_nothing() {
+    fn unrelated_lines_are_ignored() {
         let lines =
             ["etcd's suite: 3 passed, 1 failed", "2 cases wait, 3 more passed", "passed, failed"];
         assert_eq!(totals(&lines), Totals::default());

@@ -37,14 +37,14 @@ mod tests {
     use crate::files::file;
 
     #[test]
-    fn every_corpus_is_some_targets() {
+    fn every_corpus_belongs_to_a_fuzz_target() {
         let files = crate::files::tracked_files();
         let paths = crate::files::tracked_paths();
         crate::files::assert_no_failures(&check(&files.unwrap(), &paths.unwrap()));
     }
 
     #[test]
-    fn a_folder_that_no_target_of_its_crate_reads_is_found() {
+    fn corpus_without_fuzz_target_is_reported() {
         let test = "Target::new(FOLDER, \"rows\").run(|input| 1);\n";
         let files = [
             file("crates/a/tests/fuzz.rs", test),

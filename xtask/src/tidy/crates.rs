@@ -480,19 +480,19 @@ mod tests {
     }
 
     #[test]
-    fn crates_depend_on_each_other_in_one_direction() {
+    fn crate_dependencies_follow_layering() {
         assert_no_failures(&check().unwrap());
     }
 
     #[test]
-    fn an_edge_against_the_direction_is_refused() {
+    fn dependency_on_higher_layer_is_rejected() {
         assert!(check_edge(&edge("etched-mvcc", "etched-storage", false)).is_some());
         assert!(check_edge(&edge("etched-server", "etched", true)).is_some());
         assert!(check_edge(&edge("etched-storage", "etched-mvcc", false)).is_none());
     }
 
     #[test]
-    fn the_fakes_are_for_tests_only() {
+    fn fake_crates_are_allowed_only_as_dev_dependencies() {
         for support in TEST_SUPPORT {
             assert!(check_edge(&edge("etched-wal", support, false)).is_some());
             assert!(check_edge(&edge("etched-wal", support, true)).is_none());
@@ -500,20 +500,20 @@ mod tests {
     }
 
     #[test]
-    fn a_crate_with_a_fake_may_test_a_member_and_not_ship_it() {
+    fn sim_may_use_member_only_as_dev_dependency() {
         assert!(check_edge(&edge("etched-sim", "etched-member", false)).is_some());
         assert!(check_edge(&edge("etched-sim", "etched-member", true)).is_none());
     }
 
     #[test]
-    fn raft_and_redb_stay_inside_their_crates() {
+    fn raft_and_redb_are_allowed_only_in_their_wrapper_crates() {
         assert!(check_edge(&edge("etched-server", "raft", false)).is_some());
         assert!(check_edge(&edge("etched-mvcc", "redb", true)).is_some());
         assert!(check_edge(&edge("etched-consensus", "raft", false)).is_none());
     }
 
     #[test]
-    fn a_crate_without_a_row_and_a_row_without_a_crate_are_named() {
+    fn crate_without_rule_and_rule_without_crate_are_reported() {
         let mut names: Vec<&str> = RULES.iter().map(|rule| rule.name).collect();
         assert!(unmatched_rules(&names).is_empty());
         names[0] = "etched-new";
@@ -521,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn a_banned_package_deep_in_the_tree_is_found() {
+    fn banned_transitive_dependency_is_reported() {
         let tree = ["etched-mvcc", "bytes", "tokio"].map(str::to_owned);
         let rule = RULES.iter().find(|rule| rule.name == "etched-mvcc").unwrap();
         assert_eq!(banned_dependencies(rule, &tree).len(), 1);

@@ -210,7 +210,7 @@ mod tests {
     use crate::files::{assert_no_failures, file, tracked_files};
 
     #[test]
-    fn modules_import_each_other_in_one_direction() {
+    fn workspace_has_no_module_import_cycles() {
         assert_no_failures(&check(&tracked_files().unwrap()));
     }
 
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_circle_is_named_however_its_imports_are_written() {
+    fn import_cycle_is_detected_in_any_import_syntax() {
         for import in [
             "use crate::folder::{Other, c::Last};",
             "use super::folder::c::Last;",
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layer_of_the_member_imports_only_downwards() {
+    fn member_crate_layers_may_import_only_lower_layers() {
         let files = [
             ("state/a.rs", "use crate::repair::b::B;"),
             ("state/mod.rs", "mod a;"),
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn parents_tests_and_comments_make_no_circle() {
+    fn parent_imports_tests_and_comments_do_not_form_cycles() {
         let one_way = [
             ("lib.rs", "mod a;\nmod b;\n#[cfg(test)]\nmod steps;\nuse a::First;"),
             ("a.rs", "mod part;\nuse crate::b::B;\nuse part::Part;"),

@@ -67,12 +67,12 @@ mod tests {
     use crate::files::assert_no_failures;
 
     #[test]
-    fn the_tests_of_all_crates_share_one_build_of_the_servers_libraries() {
+    fn all_crate_tests_share_one_build_of_server_dependencies() {
         assert_no_failures(&check().unwrap());
     }
 
     #[test]
-    fn only_a_library_of_the_server_with_other_features_is_named() {
+    fn only_server_dependencies_with_different_features_are_reported() {
         let set = |builds: &[(&str, &str)]| -> BTreeSet<Build> {
             builds.iter().map(|(name, features)| (name.to_string(), features.to_string())).collect()
         };

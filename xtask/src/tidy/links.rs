@@ -105,12 +105,12 @@ mod tests {
     use crate::files::{assert_no_failures, file, tracked_files, tracked_paths};
 
     #[test]
-    fn committed_documents_have_no_dead_link() {
+    fn committed_documents_have_no_dead_links() {
         assert_no_failures(&check(&tracked_files().unwrap(), &tracked_paths().unwrap()));
     }
 
     #[test]
-    fn a_link_is_resolved_from_its_document() {
+    fn links_resolve_relative_to_their_document() {
         let files = [
             file("docs/A.md", "[b](../B.md#a-part) [c](decisions/C.md) [d](https://d)"),
             file("B.md", "## A part\n"),
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_to_a_heading_that_is_not_there_is_found() {
+    fn link_to_missing_heading_is_reported() {
         let text = "[here](#one-two) [gone](#three)\n## One: `two`\n```\n# three\n```\n";
         let files = [file("docs/A.md", text)];
         assert_eq!(
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_a_document_names_is_there() {
+    fn missing_path_in_document_is_reported() {
         let text = "`crates/b/src/lib.rs` `crates/b` `crates/c` `crates/*` `put`";
         let paths = ["crates/b/src/lib.rs".to_owned()];
         assert_eq!(
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_heading_that_an_alert_names_is_there() {
+    fn alert_link_to_missing_heading_is_reported() {
         let alerts = file("packaging/a.yaml", "docs/A.md#one, docs/A.md#two. docs/A.md#three");
         let files = [file("docs/A.md", "# One\n<a id=\"two\"></a>"), alerts];
         assert_eq!(

@@ -36,12 +36,12 @@ mod tests {
     use crate::files::assert_no_failures;
 
     #[test]
-    fn only_one_package_has_programs() {
+    fn only_one_package_has_binaries() {
         assert_no_failures(&check().expect("cargo metadata succeeds"));
     }
 
     #[test]
-    fn a_program_in_another_package_is_named() {
+    fn binary_in_another_package_is_reported() {
         let package =
             |name, kind| json!({"name": name, "targets": [{"name": "tool", "kind": [kind]}]});
         let packages =

@@ -82,12 +82,12 @@ mod tests {
     use crate::files::{assert_no_failures, file, tracked_files};
 
     #[test]
-    fn sources_are_short_documented_and_alive() {
+    fn source_files_are_short_documented_and_declared() {
         assert_no_failures(&check(&tracked_files().unwrap()));
     }
 
     #[test]
-    fn only_lines_outside_tests_count() {
+    fn line_limit_excludes_tests() {
         let code = "//! Doc.\n".repeat(LINES_MAX);
         let tests = format!("{code}\n#[cfg(test)]\nmod tests {{\n{code}}}\n");
         assert!(long_files(&[file("a/src/lib.rs", &tests)], LINES_MAX).is_empty());
@@ -96,12 +96,12 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_begins_with_code_is_named() {
+    fn file_without_module_doc_is_reported() {
         assert_eq!(without_doc(&[file("a/src/lib.rs", "use std::fmt;\n")]).len(), 1);
     }
 
     #[test]
-    fn a_file_that_no_module_declares_is_named() {
+    fn undeclared_module_file_is_reported() {
         let root = file("a/src/lib.rs", "mod used;\npub(crate) mod folder;\n");
         let used = file("a/src/used.rs", "mod inner;\n");
         let inner = file("a/src/used/inner.rs", "");

@@ -100,12 +100,12 @@ mod tests {
     use crate::files::{assert_no_failures, file, tracked_files};
 
     #[test]
-    fn committed_texts_hold_no_banned_word() {
+    fn committed_files_contain_no_banned_words() {
         assert_no_failures(&check(&tracked_files().unwrap()));
     }
 
     #[test]
-    fn a_path_of_one_machine_is_found_and_a_longer_path_is_not() {
+    fn machine_specific_path_is_banned_only_at_path_start() {
         for directory in DIRECTORIES {
             assert!(banned_word(&format!("cd {directory}anna"), false).is_some(), "{directory}");
             assert!(
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn put_off_work_is_found_as_a_word_only() {
+    fn deferred_work_marker_matches_only_whole_words() {
         let word = WORK_MARKERS[0];
         assert!(banned_word(&format!("// {word}: later"), false).is_some());
         assert!(banned_word(&format!("context.{word}()"), false).is_none());
@@ -128,14 +128,14 @@ mod tests {
     }
 
     #[test]
-    fn a_macro_that_pretends_is_found_in_rust_only() {
+    fn placeholder_macro_is_banned_only_in_rust() {
         let line = format!("    {}\"later\")", MACROS[0]);
         assert!(banned_word(&line, true).is_some());
         assert!(banned_word(&line, false).is_none());
     }
 
     #[test]
-    fn a_crate_that_the_code_map_does_not_name_is_found() {
+    fn crate_missing_from_code_map_is_reported() {
         let map = file("docs/ARCHITECTURE.md", "| `crates/known` |");
         let standalone = file("compat-tests/client/Cargo.toml", "[package]\n\n[workspace]\n");
         let files = [

@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quiet_caller_passes_the_queues_of_few_and_of_many_busy_ones() {
+    fn quiet_caller_is_not_starved_by_busy_callers() {
         for (callers, each) in [(2, 100), (200, 1)] {
             let mut line = Line::new();
             (1..=callers).for_each(|caller| line.push(caller, 1 << 20, each));
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn busy_callers_get_equal_costs_and_not_equal_numbers() {
+    fn busy_callers_are_scheduled_by_cost_rather_than_request_count() {
         let mut line = Line::new();
         line.push(1, 1000, 100);
         line.push(2, 100, 1000);
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expensive_request_gets_its_turn_among_callers_that_come_and_go() {
+    fn expensive_request_is_not_starved_by_short_lived_callers() {
         let mut line = Line::new();
         line.push(0, 1000, 1);
         let before = (1..100).take_while(|caller| {
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_of_a_caller_begin_in_order_however_their_tasks_wake_up() {
+    fn requests_of_a_caller_start_in_order_regardless_of_poll_order() {
         let mut queue = FairQueue::new(AtOnce(0));
         let id = CallerId::User(1);
         let [first, second, third] = [1; 3].map(|size| queue.push(id, Demand::from_bytes(size)));
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_stays_of_requests_that_were_cancelled() {
+    fn cancelled_requests_leave_no_state() {
         let mut queue = FairQueue::new(AtOnce(1));
         let id = CallerId::User(1);
         let [admitted, next, last] = [1; 3].map(|size| queue.push(id, Demand::from_bytes(size)));

@@ -315,7 +315,7 @@ mod tests {
     const SMALL: Demand = Demand { adds_data: true, ..Demand::from_bytes(ENTRY_COST) };
 
     #[test]
-    fn one_long_write_is_under_way_at_a_time_and_small_ones_pass() {
+    fn large_writes_are_admitted_one_at_a_time_without_blocking_small_ones() {
         let turns = FairSemaphore::new(Window::new(Budgets::default(), || false));
         let long = Demand::from_bytes(40 << 20);
         let first = turns.try_acquire(BUSY, long).expect("the window is empty");
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn while_the_flusher_is_behind_only_deletions_and_a_few_small_writes_pass() {
+    fn lagging_flusher_admits_only_deletes_and_a_few_small_writes() {
         let turns = FairSemaphore::new(Window::new(Budgets::default(), || true));
         let passed: Vec<_> = std::iter::from_fn(|| turns.try_acquire(BUSY, SMALL)).collect();
         assert_eq!(passed.len(), EXEMPT_WRITES_MAX);
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn the_window_grows_with_the_distance_and_not_with_the_load() {
+    fn write_window_grows_with_latency_but_not_with_load() {
         let (near, longest) = flood(Duration::from_millis(1));
         assert!(longest <= Duration::from_millis(60), "{longest:?}");
         let (far, _) = flood(Duration::from_millis(150));

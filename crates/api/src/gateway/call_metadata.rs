@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_goes_on_without_its_prefix_and_the_token_as_it_is() {
+    fn metadata_prefix_is_stripped_and_authorization_is_forwarded() {
         let head = head(&[
             ("authorization", "Bearer t"),
             ("token", "nobody's"),
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn what_belongs_to_grpc_cannot_be_set_from_outside() {
+    fn reserved_and_invalid_metadata_keys_are_ignored() {
         let fields = [
             ("grpc-metadata-grpc-encoding", "gzip"),
             ("grpc-metadata-content-type", "text/plain"),
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_is_a_number_and_a_unit_and_zero_is_none() {
+    fn grpc_timeout_needs_a_number_and_unit_and_zero_disables_it() {
         for bad in ["5x", "5", "S", "1.5S", "99999999999999999999S"] {
             assert_eq!(
                 head(&[("grpc-timeout", bad)]).expect_err("refused"),
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn binary_metadata_is_base64() {
+    fn binary_metadata_must_be_base64() {
         let refused = head(&[("grpc-metadata-x-bin", "!")]).expect_err("no base64");
         assert_eq!(
             refused,

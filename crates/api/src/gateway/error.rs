@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_status_is_a_number_and_a_text_and_an_http_code() {
+    fn grpc_status_maps_to_a_json_body_and_http_status() {
         let status = Status::new(Code::OutOfRange, "a \"<b>\"");
         let text = String::from_utf8(unary_error(&status)).expect("JSON is text");
         assert_eq!(text, r#"{"code":11,"message":"a \"<b>\"","error":"a \"<b>\""}"#);
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_known_is_told_so_in_a_header_too() {
+    fn unauthenticated_error_sets_www_authenticate() {
         let response = response(&Status::unauthenticated("etcdserver: invalid auth token"));
         assert_eq!(response.status(), StatusCode::UNAUTHORIZED);
         assert_eq!(response.headers()[WWW_AUTHENTICATE], "etcdserver: invalid auth token");

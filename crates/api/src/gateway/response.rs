@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn every_message_of_a_stream_is_a_line_however_it_is_cut() {
+    fn stream_yields_one_line_per_message_for_any_chunk_size() {
         let wire = [put(1), put(2), put(3)].concat();
         let line =
             |revision| format!("{{\"result\":{{\"header\":{{\"revision\":\"{revision}\"}}}}}}\n");
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_stream_is_a_line_when_it_is_an_error() {
+    fn stream_error_is_sent_as_a_final_json_line() {
         let gone = || Err(Status::unavailable("<gone>"));
         let message = id("etcdserverpb.PutResponse");
         let error = concat!(
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_answer_is_written_as_it_comes_and_cut_short_when_it_cannot_go_on() {
+    fn large_response_is_streamed_and_truncated_on_error() {
         let (wire, json) = range();
         let message = id("etcdserverpb.RangeResponse");
         for size in [10, 100, 999, wire.len()] {
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn the_status_of_a_unary_method_is_its_answer() {
+    fn unary_grpc_error_is_returned_as_a_status() {
         let failed = grpc::error(&Status::not_found("100% gone"));
         let status = run(unary(failed, id("etcdserverpb.PutResponse"))).err().expect("a status");
         assert_eq!((status.code(), status.message()), (tonic::Code::NotFound, "100% gone"));

@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_route_leads_to_a_method_of_the_schema() {
+    fn every_route_maps_to_a_schema_method() {
         for (path, method) in ROUTES {
             assert!(Schema::get().method(method).is_some(), "{path}: {method}");
             assert_eq!(method_at(path), Some(*method));
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn each_method_that_is_no_write_has_a_route() {
+    fn every_non_write_method_has_a_route() {
         for name in NON_WRITES {
             let is_named = |(_, method): &&(&str, &str)| method.ends_with(&format!("/{name}"));
             assert!(ROUTES.iter().find(is_named).is_some_and(|(_, method)| !is_write(method)));
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn every_method_but_one_has_a_route() {
+    fn every_method_except_range_stream_has_a_route() {
         let routed: Vec<_> = ROUTES.iter().map(|(_, method)| *method).collect();
         let missing: Vec<_> =
             Schema::get().methods().filter(|name| !routed.contains(name)).collect();

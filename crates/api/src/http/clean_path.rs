@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unclean_path_has_a_clean_one() {
+    fn dot_segments_and_double_slashes_are_removed() {
         for (path, clean) in [
             ("//health", "/health"),
             ("//v3//kv/range", "/v3/kv/range"),
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_are_made_of_counts_however_it_is_written() {
+    fn percent_encoded_letters_and_digits_are_decoded() {
         assert_eq!(unescaped("/%68ealth%2e%2F%7e").as_deref(), Some("/health%2e%2F%7e"));
         for malformed in ["/%zz", "/%4", "/%", "/%+1"] {
             assert_eq!(unescaped(malformed), None, "{malformed}");

@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
-    async fn the_end_is_told_when_the_answer_is_sent() {
+    async fn eof_is_reported_only_after_the_response_is_sent() {
         let (mut reader, half_close) = closed();
         assert!(reader.read_u8().await.is_err(), "nobody asks for anything");
         let answering = half_close.begin();
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
-    async fn the_end_is_hidden_while_a_write_waits_for_the_client() {
+    async fn eof_is_hidden_while_a_write_is_blocked() {
         let (mut client, server) = tokio::io::duplex(4);
         client.shutdown().await.expect("a half-close");
         let mut reader = Reader::new(server, HalfCloseState::default());
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
-    async fn an_answer_that_may_never_come_has_its_time() {
+    async fn eof_is_reported_after_the_half_close_timeout() {
         let (mut reader, half_close) = closed();
         let answering = half_close.begin();
         answering.set_half_close_timeout(Duration::from_secs(5));
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
-    async fn half_a_request_is_given_up_soon() {
+    async fn partial_request_times_out_after_a_half_close() {
         let (mut reader, half_close) = closed();
         let first = half_close.begin();
         let late = first.body_completion();

@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_single_check_is_found_below_its_endpoint_only() {
+    fn single_check_is_served_only_under_its_own_endpoint() {
         assert!(is_check("/livez"));
         assert!(is_check("/readyz/non_learner"));
         assert!(!is_check("/livez/non_learner"));
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_parameter_may_be_repeated_or_bare() {
+    fn query_parameter_may_be_repeated_or_have_no_value() {
         let query = Some("exclude=a&verbose&exclude=b");
         assert_eq!(query_values(query, "exclude").collect::<Vec<_>>(), ["a", "b"]);
         assert_eq!(query_values(query, "verbose").count(), 1);

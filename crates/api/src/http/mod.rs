@@ -416,7 +416,7 @@ mod tests {
     use super::host_name;
 
     #[test]
-    fn a_host_is_compared_without_its_port() {
+    fn host_name_strips_the_port() {
         assert_eq!(host_name("a.example:2379"), "a.example");
         assert_eq!(host_name("a.example"), "a.example");
         assert_eq!(host_name("[::1]:2379"), "[::1]");

@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_comes_as_a_protocol_or_in_a_cookie() {
+    fn token_is_read_from_the_subprotocol_or_a_cookie() {
         let protocol = "sec-websocket-protocol";
         let bearer = |token: &str| Some(format!("Bearer {token}"));
         assert_eq!(token_of(&[]), None);
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
-    async fn a_client_that_does_not_read_keeps_its_call_waiting() {
+    async fn client_that_does_not_read_applies_backpressure() {
         let (near, _far) = tokio::io::duplex(64 << 10);
         let (mut out, _in) =
             WebSocketStream::from_raw_socket(near, Role::Server, None).await.split();

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_from_one_address_count_together() {
+    fn connections_from_one_address_share_counters() {
         let clients = Clients::default();
         let connections =
             [address(1), address(1), address(2), None].map(|a| clients.counters_for(a));
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn beyond_the_limit_clients_without_a_connection_make_space() {
+    fn disconnected_clients_are_evicted_at_the_limit() {
         let clients = Clients::default();
         let mut connections: Vec<_> =
             (0..CLIENTS_MAX).map(|number| clients.counters_for(address(number))).collect();

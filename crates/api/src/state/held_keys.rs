@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_call_that_leaves_deletes_what_any_of_them_has_put() {
+    fn last_call_to_leave_deletes_the_shared_key() {
         let held_keys = with_calls(2);
         held_keys.record_put(&KEY, created(7));
         assert_eq!(held_keys.leave(&KEY), None);
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_of_the_calls_keeps_stays_whatever_comes_first() {
+    fn key_kept_by_one_call_is_not_deleted() {
         let held_keys = with_calls(2);
         held_keys.keep(&KEY, 7);
         held_keys.record_put(&KEY, created(7));
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn who_kept_an_earlier_creation_does_not_keep_the_later_one() {
+    fn keep_does_not_apply_to_a_recreated_key() {
         let held_keys = with_calls(2);
         held_keys.record_put(&KEY, created(7));
         held_keys.keep(&KEY, 7);

@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
-    async fn one_caller_cannot_take_the_whole_pool_with_many_answers() {
+    async fn one_caller_cannot_exhaust_the_pool() {
         let pool = MemoryPool::new(8);
         let first = gets(pool.acquire(BUSY, 3)).await.expect("it is free");
         assert!(!first.must_release());
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
-    async fn an_answer_that_is_larger_than_the_pool_leaves_room_only_for_small_ones() {
+    async fn oversized_response_leaves_room_only_for_small_ones() {
         let pool = MemoryPool::new(8);
         let mut large = gets(pool.acquire(BUSY, 20)).await.expect("it is free");
         assert!(gets(pool.acquire(QUIET, 1)).await.is_some());

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quiet_member_notifies_immediately() {
+    fn quiet_member_notifies_immediately() {
         assert_eq!(immediate(50, 150), 1500);
     }
 
@@ -142,13 +142,13 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_of_a_member_is_limited_whatever_the_demand() {
+    fn notification_rate_is_capped_regardless_of_demand() {
         assert!((49_900..=50_100).contains(&delays(1000, 20_000).len()));
         assert!((52_400..=52_600).contains(&delays(0, 20_000).len()));
     }
 
     #[test]
-    fn streams_share_a_tick_and_wait_in_turn_beyond_the_limit() {
+    fn streams_share_a_tick_and_queue_beyond_the_limit() {
         let budget = ProgressBudget::default();
         let start = Instant::now();
         let reserve = |millis, count| {

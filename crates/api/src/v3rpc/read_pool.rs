@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_read_does_not_wait_for_the_long_reads_of_other_callers() {
+    fn read_is_not_blocked_by_slow_reads_of_other_callers() {
         let mut runtime = Builder::new_current_thread();
         let runtime = runtime.enable_time().max_blocking_threads(READ_THREADS).build().unwrap();
         let disk = Arc::new(RwLock::new(0));

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_slow_read_counts_and_only_for_a_while() {
+    fn only_slow_reads_are_recorded_and_expire_after_the_cooldown() {
         let reads = SlowReads::new();
         let now = Instant::now();
         reads.record_between(now, now + SLOW_THRESHOLD / 2);

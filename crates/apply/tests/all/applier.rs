@@ -34,7 +34,7 @@ fn alarm(action: pb::alarm_request::AlarmAction) -> Request {
 }
 
 #[test]
-fn a_batch_is_one_change_of_the_file() {
+fn batch_produces_a_single_storage_commit() {
     let mut member = Member::new();
     assert!(matches!(
         member.apply(grant(5)).response,
@@ -53,7 +53,7 @@ fn a_batch_is_one_change_of_the_file() {
 }
 
 #[test]
-fn under_alarm_nospace_new_data_is_refused_and_deletions_are_not() {
+fn nospace_alarm_rejects_puts_but_allows_deletes() {
     let mut member = Member::new();
     let raised = member.apply(alarm(Activate)).notice.expect("a new alarm produces a notice");
     assert!(matches!(*raised, Notice::AlarmRaised { member_id: 7, .. }));
@@ -69,7 +69,7 @@ fn under_alarm_nospace_new_data_is_refused_and_deletions_are_not() {
 }
 
 #[test]
-fn alarms_are_listed_and_one_without_a_type_is_not_raised() {
+fn alarm_list_omits_alarm_activated_without_type() {
     let mut member = Member::new();
     let none = pb::AlarmRequest { action: Activate as i32, member_id: 8, alarm: 0 };
     member.accept([Request::Alarm(none), alarm(Activate)]);
@@ -81,7 +81,7 @@ fn alarms_are_listed_and_one_without_a_type_is_not_raised() {
 }
 
 #[test]
-fn a_key_that_is_written_without_its_lease_outlives_it() {
+fn key_overwritten_without_lease_survives_revoke() {
     let mut member = Member::new();
     member.accept([grant(5), put("a", 5), put("b", 5), put("a", 0)]);
     member.finish_batch();
@@ -90,7 +90,7 @@ fn a_key_that_is_written_without_its_lease_outlives_it() {
 }
 
 #[test]
-fn a_checkpoint_of_a_lease_is_stored_if_the_option_or_the_version_says_so() {
+fn lease_checkpoint_is_persisted_with_option_or_from_version_3_6() {
     for (persists_checkpoints, version, rows) in
         [(false, "3.5.0", 0), (true, "3.5.0", 1), (false, "3.6.0", 1)]
     {
@@ -105,7 +105,7 @@ fn a_checkpoint_of_a_lease_is_stored_if_the_option_or_the_version_says_so() {
 }
 
 #[test]
-fn records_reach_the_watch_hub_and_leave_memory_when_the_file_has_them() {
+fn records_reach_watch_hub_and_are_evicted_after_flush() {
     let mut member = Member::new();
     member.accept([put("a", 0), put("b", 0)]);
     assert_eq!(member.applier.revision(), 3);
@@ -117,7 +117,7 @@ fn records_reach_the_watch_hub_and_leave_memory_when_the_file_has_them() {
 }
 
 #[test]
-fn a_compaction_is_stored_when_it_is_applied_and_again_when_it_is_swept() {
+fn compaction_persists_scheduled_then_finished_revision() {
     let row = |name: &'static [u8], revision: u8| {
         let value = [0, 0, 0, 0, 0, 0, 0, revision, b'_', 0, 0, 0, 0, 0, 0, 0, 0];
         (Table::Meta, Bytes::from_static(name), Some(Bytes::copy_from_slice(&value)))
@@ -140,7 +140,7 @@ fn a_compaction_is_stored_when_it_is_applied_and_again_when_it_is_swept() {
 }
 
 #[test]
-fn each_deletion_of_a_transaction_is_visited_also_in_nested_ones() {
+fn visit_deletions_includes_nested_transactions() {
     let mut outer = txn([deletion("a"), Op::RequestTxn(txn([deletion("b")]))]);
     outer.failure = txn([deletion("c")]).success;
     let mut keys = Vec::new();
@@ -153,7 +153,7 @@ fn each_deletion_of_a_transaction_is_visited_also_in_nested_ones() {
 }
 
 #[test]
-fn an_entry_says_whether_it_revokes_a_lease_and_may_have_the_old_id() {
+fn lease_revoke_entry_is_detected_and_legacy_id_is_decoded() {
     assert!(raft_request::is_lease_revoke(&raft_request::encode(1, RequestKind::LeaseRevoke, &[])));
     assert!(!raft_request::is_lease_revoke(&raft_request::encode(1, RequestKind::Put, &[])));
     assert_eq!(
@@ -165,14 +165,14 @@ fn an_entry_says_whether_it_revokes_a_lease_and_may_have_the_old_id() {
 }
 
 #[test]
-fn other_members_get_the_texts_that_etcd_compares() {
+fn peer_error_text_matches_etcd() {
     assert_eq!(Error::MemberNotFound.peer_text(), "membership: ID not found");
     assert_eq!(Error::NoLeader.peer_text(), "etcdserver: no leader");
 }
 
 #[cfg(feature = "tonic")]
 #[test]
-fn an_error_becomes_the_status_of_etcd() {
+fn error_converts_to_etcd_grpc_status() {
     let status = tonic::Status::from(Error::NoLeader);
     assert_eq!(
         (status.code(), status.message()),

@@ -68,7 +68,7 @@ fn names(names: &[&str]) -> AuthResponse {
 }
 
 #[test]
-fn a_user_writes_only_permitted_keys_also_through_a_lease() {
+fn user_can_write_or_revoke_only_permitted_keys() {
     let mut member = member_with_auth();
     assert_eq!(member.refused(put("a", 0)), Error::UserEmpty);
     sign_in(&mut member, "app");
@@ -78,7 +78,7 @@ fn a_user_writes_only_permitted_keys_also_through_a_lease() {
 }
 
 #[test]
-fn a_user_reads_only_its_own_roles() {
+fn user_can_read_only_own_roles() {
     let mut member = member_with_auth();
     sign_in(&mut member, "app");
     assert_eq!(auth_response(&mut member, get_user("app")), names(&["app"]));
@@ -92,7 +92,7 @@ fn a_user_reads_only_its_own_roles() {
 }
 
 #[test]
-fn the_member_hears_whether_a_request_has_changed_users_or_roles() {
+fn auth_notice_reports_whether_users_or_roles_changed() {
     let mut member = member_with_auth();
     sign_in(&mut member, "root");
     let list = || auth(AuthRequest::AuthUserList(pb::AuthUserListRequest {}));

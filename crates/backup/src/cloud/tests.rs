@@ -14,7 +14,7 @@ fn s3_option(pairs: &[(&str, &str)], key: &str) -> Result<Option<String>, String
 }
 
 #[test]
-fn each_variable_for_an_endpoint_works_and_only_http_allows_plain_text() {
+fn all_endpoint_variables_work_and_only_http_scheme_allows_plaintext() {
     for name in S3_ENDPOINTS {
         for (value, url, plain) in [
             ("http://127.0.0.1:9000/", "http://127.0.0.1:9000", "true"),
@@ -29,7 +29,7 @@ fn each_variable_for_an_endpoint_works_and_only_http_allows_plain_text() {
 }
 
 #[test]
-fn a_setting_that_cannot_work_is_named() {
+fn invalid_setting_error_names_the_variable() {
     for (name, value) in [
         ("AWS_ENDPOINT", "ftp://a"),
         ("AWS_ENDPOINT_URL", "a b"),
@@ -46,7 +46,7 @@ fn a_setting_that_cannot_work_is_named() {
 }
 
 #[test]
-fn a_profile_gives_what_the_environment_lacks() {
+fn aws_profile_fills_in_unset_variables() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::create_dir(directory.path().join(".aws")).unwrap();
     let write =
@@ -76,7 +76,7 @@ fn a_profile_gives_what_the_environment_lacks() {
 }
 
 #[test]
-fn the_variables_of_azures_own_tools_work() {
+fn azure_cli_variables_are_supported() {
     for pairs in [
         &[("AZURE_STORAGE_ACCOUNT", "one"), ("AZURE_STORAGE_KEY", "a2V5==")][..],
         &[("AZURE_STORAGE_CONNECTION_STRING", "AccountName=one;AccountKey=a2V5==")],
@@ -96,7 +96,7 @@ fn with_file(text: &str, pairs: &[(&str, &str)], key: &str) -> Result<String, St
 }
 
 #[test]
-fn the_default_profile_counts_in_each_notation_and_beside_keys_in_variables() {
+fn default_profile_is_read_in_all_syntaxes_even_with_env_credentials() {
     for text in [
         "[default]\nregion = eu-1\nendpoint_url = http://s3:1",
         "\u{feff}[default] # a note\r\nRegion: eu-1\r\nendpoint_url: http://s3:1\r\n",
@@ -116,7 +116,7 @@ fn the_default_profile_counts_in_each_notation_and_beside_keys_in_variables() {
 }
 
 #[test]
-fn a_profile_chooses_the_host() {
+fn aws_profile_settings_select_s3_endpoint() {
     for (text, endpoint) in [
         ("region=eu-1", ""),
         ("region=cn-1", "https://s3.cn-1.amazonaws.com.cn"),
@@ -131,7 +131,7 @@ fn a_profile_chooses_the_host() {
 }
 
 #[test]
-fn the_host_of_sts_in_china_has_that_domain() {
+fn china_region_uses_china_sts_endpoint() {
     let china_endpoint = "https://sts.cn-north-1.amazonaws.com.cn";
     for (variable, endpoint) in [
         (("AWS_ACCESS_KEY_ID", "a"), china_endpoint),
@@ -145,7 +145,7 @@ fn the_host_of_sts_in_china_has_that_domain() {
 }
 
 #[test]
-fn a_broken_default_profile_is_ignored_only_if_variables_name_the_store_and_the_login() {
+fn invalid_default_profile_is_ignored_only_with_env_endpoint_and_credentials() {
     let key = ("AWS_ACCESS_KEY_ID", "a");
     let url = ("AWS_ENDPOINT_URL", "http://127.0.0.1:9000");
     assert_eq!(with_file("broken", &[key, url], "endpoint").unwrap(), url.1);
@@ -155,7 +155,7 @@ fn a_broken_default_profile_is_ignored_only_if_variables_name_the_store_and_the_
 }
 
 #[test]
-fn the_role_of_the_machine_replaces_no_other_login() {
+fn unsupported_aws_credentials_do_not_fall_back_to_instance_role() {
     for (text, cause) in [
         ("credential_process = a", "credential_process"),
         ("role_arn = a", "role_arn"),
@@ -178,7 +178,7 @@ fn the_role_of_the_machine_replaces_no_other_login() {
 }
 
 #[test]
-fn a_connection_string_is_used_as_a_whole_or_refused() {
+fn azure_connection_string_is_fully_applied_or_rejected() {
     const NAME: &str = "AZURE_STORAGE_CONNECTION_STRING";
     for (text, endpoint) in [
         ("BlobEndpoint=https://one.blob.example/;QueueEndpoint=q", "https://one.blob.example"),
@@ -204,7 +204,7 @@ fn a_connection_string_is_used_as_a_whole_or_refused() {
 }
 
 #[test]
-fn another_place_or_login_for_googles_tools_is_not_ignored() {
+fn unsupported_google_variables_are_rejected() {
     for (name, replacement) in UNSUPPORTED_GOOGLE_VARIABLES {
         assert!(check_google(&env(&[(name, "a")])).unwrap_err().starts_with(name));
         check_google(&env(&[(name, "a"), (replacement, "a")])).unwrap();
@@ -212,7 +212,7 @@ fn another_place_or_login_for_googles_tools_is_not_ignored() {
 }
 
 #[test]
-fn a_profile_inherits_from_the_section_default_and_its_path_has_no_variables() {
+fn profile_inherits_default_section_and_config_path_rejects_variables() {
     for (profile_line, region) in [("", "eu-1"), ("region = eu-2", "eu-2")] {
         let text = format!("[DEFAULT]\nregion = eu-1\n[default]\n{profile_line}");
         assert_eq!(with_file(&text, &[], "region").unwrap(), region);
@@ -222,7 +222,7 @@ fn a_profile_inherits_from_the_section_default_and_its_path_has_no_variables() {
 }
 
 #[test]
-fn a_login_in_a_file_of_azure_or_google_is_not_replaced_by_that_of_the_machine() {
+fn azure_and_google_credential_files_do_not_fall_back_to_instance_identity() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().to_str().unwrap();
     let mut env = env(&[

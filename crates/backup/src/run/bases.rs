@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_base_that_began_before_a_gap_is_followed_by_another_one() {
+    fn gap_during_base_schedules_another_base() {
         let mut bases = BaseScheduler::default();
         assert!(bases.try_start(0));
         bases.record_gap();

@@ -10,7 +10,7 @@ use crate::prune::prune_at;
 use crate::{BaseWriter, Error, Retention, Writer};
 
 #[test]
-fn a_snapshot_without_the_revision_of_the_cluster_becomes_no_base() {
+fn snapshot_behind_cluster_revision_is_rejected_as_base() {
     let (_directory, repository) = directory();
     let cluster = Cluster::new(200);
     run(async {
@@ -30,7 +30,7 @@ fn a_snapshot_without_the_revision_of_the_cluster_becomes_no_base() {
 }
 
 #[test]
-fn a_followed_sample_fits_the_one_that_is_read_later_and_no_other() {
+fn incremental_key_fingerprint_matches_only_the_same_keys() {
     let cluster = Cluster::new(120);
     let read = |keys: &[crate::KeyValue], revision| {
         let mut sample = KeyHashes::default();
@@ -62,7 +62,7 @@ fn a_followed_sample_fits_the_one_that_is_read_later_and_no_other() {
 }
 
 #[test]
-fn a_time_that_the_clock_has_passed_twice_is_doubtful_and_has_the_revision_of_the_right_clock() {
+fn revision_at_time_flags_clock_overlap_and_uses_correct_clock() {
     let cluster = Cluster::new(80);
     // Step the clock so that revisions 41 to 43 have the timestamps of revisions 61 to 63, or of revisions 21 to 23.
     for (step, requested_time) in [(20, 62), (-20, 22)] {
@@ -92,7 +92,7 @@ fn a_time_that_the_clock_has_passed_twice_is_doubtful_and_has_the_revision_of_th
 }
 
 #[test]
-fn the_last_revision_before_a_gap_stays_as_long_as_the_states_of_the_days() {
+fn last_revision_before_gap_is_kept_for_daily_retention() {
     let (_directory, repository) = directory();
     let cluster = Cluster::new(80);
     run(async {

@@ -131,7 +131,7 @@ async fn planned(repository: &Repository, hours: u32, days: u32) -> Vec<String> 
 }
 
 #[test]
-fn prune_removes_nothing_because_listings_lack_something() {
+fn incomplete_listing_never_causes_extra_pruning() {
     run(async {
         let (directory, repository) = ten_day_backup().await;
         let mut patterns =
@@ -162,7 +162,7 @@ fn prune_removes_nothing_because_listings_lack_something() {
 }
 
 #[test]
-fn parts_without_a_base_go_when_they_are_incomplete_or_too_old() {
+fn orphaned_snapshot_parts_are_pruned_when_incomplete_or_expired() {
     run(async {
         let (directory, repository) = ten_day_backup().await;
         let base = open(&repository).await.0.timelines[0].bases[0];
@@ -181,7 +181,7 @@ fn parts_without_a_base_go_when_they_are_incomplete_or_too_old() {
 }
 
 #[test]
-fn a_check_tells_what_was_pruned_since_its_listing_from_what_was_lost() {
+fn verify_distinguishes_concurrent_prune_from_data_loss() {
     run(async {
         let (directory, repository) = ten_day_backup().await;
         let (backup, _) = open(&repository).await;
@@ -215,7 +215,7 @@ fn a_check_tells_what_was_pruned_since_its_listing_from_what_was_lost() {
 }
 
 #[test]
-fn a_base_that_was_stored_despite_an_error_keeps_its_parts() {
+fn discard_keeps_parts_of_base_stored_despite_error() {
     for stores_last in [false, true] {
         let (directory, repository) = directory();
         let directory = LocalFileSystem::new_with_prefix(directory.path()).unwrap();
@@ -235,7 +235,7 @@ fn a_base_that_was_stored_despite_an_error_keeps_its_parts() {
 }
 
 #[test]
-fn a_listed_file_has_the_etag_with_which_it_was_stored() {
+fn listed_etag_matches_stored_etag() {
     let (_directory, repository) = directory();
     run(async {
         repository.put_plain("a/b", b"c").await.unwrap();

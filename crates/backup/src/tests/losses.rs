@@ -45,7 +45,7 @@ async fn prune(repository: &Repository, keep: Retention) {
 }
 
 #[test]
-fn lost_last_pieces_are_a_loss_also_after_the_next_writer_has_skipped_them() {
+fn missing_last_pieces_are_reported_even_after_next_writer_skips_them() {
     let (directory, repository) = directory();
     let cluster = Cluster::new(50);
     run(async {
@@ -69,7 +69,7 @@ fn lost_last_pieces_are_a_loss_also_after_the_next_writer_has_skipped_them() {
 }
 
 #[test]
-fn lost_times_are_a_loss_until_prune_has_passed_them() {
+fn lost_timestamps_are_reported_until_pruned() {
     let (directory, repository) = directory();
     let cluster = Cluster::new(50);
     run(async {
@@ -89,7 +89,7 @@ fn lost_times_are_a_loss_until_prune_has_passed_them() {
 }
 
 #[test]
-fn a_writer_that_is_killed_between_a_base_and_its_pieces_has_lost_nothing() {
+fn writer_killed_between_base_and_pieces_reports_no_loss() {
     let (_directory, repository) = directory();
     let cluster = Cluster::new(50);
     run(async {
@@ -108,7 +108,7 @@ fn a_writer_that_is_killed_between_a_base_and_its_pieces_has_lost_nothing() {
 }
 
 #[test]
-fn a_writer_that_goes_on_during_the_check_has_lost_nothing() {
+fn concurrent_writer_causes_no_false_gaps() {
     let (_directory, repository) = directory();
     let cluster = Cluster::new(50);
     run(async {
@@ -128,7 +128,7 @@ fn a_writer_that_goes_on_during_the_check_has_lost_nothing() {
 }
 
 #[test]
-fn a_backup_without_notes_says_where_it_ends_and_that_the_cluster_went_on() {
+fn verify_without_notes_reports_end_time_and_later_cluster_revision() {
     let (_directory, repository) = directory();
     run(async {
         write_timeline(&repository, NAME, 20, 30).await;
@@ -151,7 +151,7 @@ async fn write_two_timelines(repository: &Repository, next: TimelineName) {
 }
 
 #[test]
-fn the_oldest_timeline_is_lost_until_prune_has_passed_it() {
+fn missing_oldest_timeline_is_reported_until_pruned() {
     let same_cluster = TimelineName { serial: 2, ..NAME };
     let other = TimelineName { cluster: 1, ..NAME };
     for (next, part) in [(same_cluster, ""), (same_cluster, "bases"), (other, "")] {
@@ -170,7 +170,7 @@ fn the_oldest_timeline_is_lost_until_prune_has_passed_it() {
 }
 
 #[test]
-fn a_pruned_timeline_is_not_lost_wherever_prune_is_killed() {
+fn interrupted_prune_never_reports_timeline_as_lost() {
     let (_directory, repository) = directory();
     run(async {
         write_two_timelines(&repository, TimelineName { serial: 2, ..NAME }).await;
@@ -185,7 +185,7 @@ fn a_pruned_timeline_is_not_lost_wherever_prune_is_killed() {
 }
 
 #[test]
-fn a_lost_base_among_skipped_or_pruned_revisions_is_a_loss_until_it_is_too_old() {
+fn missing_base_in_skipped_or_pruned_range_is_reported_until_expired() {
     for (note, kind) in
         [(Note::Skipped { first: 11, last: 40 }, Skipped), (Note::Pruned(40), Pruned)]
     {

@@ -104,7 +104,7 @@ fn spans(timeline: &Timeline) -> Vec<(i64, i64)> {
 }
 
 #[test]
-fn every_revision_since_the_first_base_is_restored_as_it_was() {
+fn every_revision_since_first_base_is_restorable() {
     let (_directory, repository) = directory();
     let cluster = Cluster::new(200);
     run(async {
@@ -128,7 +128,7 @@ fn every_revision_since_the_first_base_is_restored_as_it_was() {
 }
 
 #[test]
-fn a_key_has_all_its_changes_also_those_that_the_cluster_has_compacted() {
+fn key_history_includes_compacted_changes() {
     let (_directory, repository) = directory();
     let cluster = Cluster::new(150);
     run(async {
@@ -183,7 +183,7 @@ async fn write_until_killed(
 }
 
 #[test]
-fn a_writer_that_is_killed_at_any_step_loses_nothing_stored_and_another_one_continues() {
+fn killed_writer_loses_no_stored_data_and_next_writer_resumes() {
     let cluster = Cluster::new(80);
     let mut steps = 0;
     for remaining_writes in 1.. {
@@ -228,7 +228,7 @@ fn objects(directory: &Path, kind: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn damage_is_named_and_a_missing_piece_ends_what_can_be_restored() {
+fn corrupt_piece_is_reported_and_missing_piece_ends_restorable_span() {
     let (directory, repository) = directory();
     let cluster = Cluster::new(80);
     run(async {
@@ -262,7 +262,7 @@ fn damage_is_named_and_a_missing_piece_ends_what_can_be_restored() {
 }
 
 #[test]
-fn a_snapshot_that_ends_early_becomes_no_base() {
+fn truncated_snapshot_is_rejected_as_base() {
     let (_directory, repository) = directory();
     let snapshot = Cluster::new(40).snapshot(40, 1);
     run(async {
@@ -273,7 +273,7 @@ fn a_snapshot_that_ends_early_becomes_no_base() {
 }
 
 #[test]
-fn small_pieces_are_merged_at_any_kill_and_while_somebody_reads() {
+fn piece_merge_survives_kills_and_concurrent_readers() {
     let cluster = Cluster::new(80);
     let mut has_merged = false;
     for remaining_writes in 1.. {
@@ -321,7 +321,7 @@ fn small_pieces_are_merged_at_any_kill_and_while_somebody_reads() {
 }
 
 #[test]
-fn folders_without_a_backup_are_refused() {
+fn directory_without_backup_is_rejected() {
     let (directory, repository) = directory();
     run(async {
         assert!(matches!(Backup::open(repository.clone()).await, Err(Error::Empty(_))));
@@ -334,7 +334,7 @@ fn folders_without_a_backup_are_refused() {
 }
 
 #[test]
-fn a_time_has_the_revision_that_was_the_last_one_then() {
+fn revision_at_returns_latest_revision_at_that_time() {
     let (_directory, repository) = directory();
     let cluster = Cluster::new(80);
     run(async {
@@ -374,7 +374,7 @@ fn a_time_has_the_revision_that_was_the_last_one_then() {
 }
 
 #[test]
-fn leases_and_other_state_are_found_for_a_revision() {
+fn lease_ttls_and_cluster_state_are_found_by_revision() {
     let (_directory, repository) = directory();
     let cluster = Cluster::new(40);
     run(async {
@@ -406,7 +406,7 @@ fn leases_and_other_state_are_found_for_a_revision() {
 }
 
 #[test]
-fn a_watch_that_begins_again_within_a_revision_adds_no_change_twice_and_misses_none() {
+fn watch_restart_mid_revision_neither_duplicates_nor_drops_events() {
     let (_directory, repository) = directory();
     let cluster = Cluster::new(40);
     let large_revision = (21..=30).find(|&revision| cluster.events(revision).len() > 2).unwrap();

@@ -26,7 +26,7 @@ pub(super) async fn write_timeline(
 }
 
 #[test]
-fn changes_that_arrive_late_belong_to_a_pause_however_many_pieces_they_need() {
+fn late_events_are_recorded_as_a_pause_across_pieces() {
     let (_directory, repository) = directory();
     let cluster = Cluster::new(80);
     run(async {
@@ -68,7 +68,7 @@ fn changes_that_arrive_late_belong_to_a_pause_however_many_pieces_they_need() {
 }
 
 #[test]
-fn a_missing_piece_fails_a_verification_of_the_last_revision() {
+fn missing_piece_fails_verification_of_latest_revision() {
     let (directory, repository) = directory();
     let cluster = Cluster::new(80);
     run(async {
@@ -89,7 +89,7 @@ fn a_missing_piece_fails_a_verification_of_the_last_revision() {
 }
 
 #[test]
-fn the_timeline_that_was_written_last_is_verified_whatever_the_id_of_its_cluster() {
+fn verify_picks_newest_timeline_regardless_of_cluster_id() {
     let (_directory, repository) = directory();
     let restored = TimelineName { cluster: NAME.cluster - 1, serial: 1 };
     run(async {
@@ -104,7 +104,7 @@ fn the_timeline_that_was_written_last_is_verified_whatever_the_id_of_its_cluster
 }
 
 #[test]
-fn of_two_clusters_that_were_backed_up_at_the_same_time_none_is_chosen() {
+fn overlapping_timelines_require_explicit_selection() {
     let (_directory, repository) = directory();
     let other = TimelineName { cluster: NAME.cluster + 1, serial: 1 };
     run(async {
@@ -120,7 +120,7 @@ fn of_two_clusters_that_were_backed_up_at_the_same_time_none_is_chosen() {
 }
 
 #[test]
-fn an_old_timeline_stays_until_the_next_one_has_a_base() {
+fn prune_keeps_old_timeline_until_next_has_a_base() {
     let (_directory, repository) = directory();
     let next = TimelineName { serial: 2, ..NAME };
     let keep = Retention { hours: 1, days: 1 };
@@ -145,7 +145,7 @@ fn an_old_timeline_stays_until_the_next_one_has_a_base() {
 }
 
 #[test]
-fn small_deletions_fill_a_piece_by_their_memory() {
+fn piece_size_limit_counts_memory_of_small_deletions() {
     let (_directory, repository) = directory();
     let mut writer = Writer::new(repository, NAME, Revision::start_of(2), 0);
     let kv = KeyValue { key: "k".into(), mod_revision: 2, ..KeyValue::default() };

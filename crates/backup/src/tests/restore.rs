@@ -57,7 +57,7 @@ fn contents(data_dir: &Path) -> (Vec<KeyValue>, BTreeMap<i64, i64>) {
 }
 
 #[test]
-fn a_directory_has_the_keys_of_its_revision_and_only_their_leases() {
+fn restored_data_dir_has_keys_at_revision_and_only_attached_leases() {
     let (_directory, repository) = directory();
     let cluster = Cluster::new(120);
     run(async {
@@ -99,7 +99,7 @@ fn a_directory_has_the_keys_of_its_revision_and_only_their_leases() {
 }
 
 #[test]
-fn a_damaged_piece_ends_a_restore_and_nothing_stays() {
+fn corrupt_piece_aborts_restore_and_leaves_no_data_dir() {
     let (place_directory, repository) = directory();
     let cluster = Cluster::new(80);
     run(async {
@@ -131,7 +131,7 @@ fn a_damaged_piece_ends_a_restore_and_nothing_stays() {
 }
 
 #[test]
-fn an_older_base_replaces_a_damaged_one_and_the_damage_is_reported() {
+fn restore_falls_back_to_older_base_and_reports_corruption() {
     let (place_directory, repository) = directory();
     let cluster = Cluster::new(80);
     run(async {

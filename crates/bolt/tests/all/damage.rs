@@ -17,7 +17,7 @@ fn fixtures() -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn every_shorter_file_is_refused() {
+fn truncated_file_is_rejected() {
     for file in fixtures() {
         for length in (0..file.len() - snapshot::HASH_BYTES).step_by(509) {
             let shorter = file[..length].to_vec();
@@ -28,9 +28,9 @@ fn every_shorter_file_is_refused() {
 }
 
 #[test]
-fn every_turned_bit_of_a_snapshot_is_found() {
+fn snapshot_verify_detects_bit_flips() {
     let file = fixtures().swap_remove(0);
-    let mut rng = Rng::for_test("every_turned_bit_of_a_snapshot_is_found");
+    let mut rng = Rng::for_test("snapshot_verify_detects_bit_flips");
     for _ in 0..300 {
         let mut damaged = file.clone();
         let bit = rng.below(file.len() * 8);
@@ -40,7 +40,7 @@ fn every_turned_bit_of_a_snapshot_is_found() {
 }
 
 #[test]
-fn a_page_that_leads_back_to_itself_ends_the_walk() {
+fn cyclic_or_invalid_page_reference_is_an_error() {
     // Use sequential keys, because random keys from another page could happen to be in range.
     let pairs = |start: u64| (start..start + 20_000).map(|n| (n.to_be_bytes().to_vec(), vec![7]));
     let bucket = |name: &[u8], start| (name.to_vec(), pairs(start).collect());
@@ -62,7 +62,7 @@ fn a_page_that_leads_back_to_itself_ends_the_walk() {
 }
 
 #[test]
-fn an_empty_file_and_one_of_something_else_are_named() {
+fn empty_or_foreign_file_is_an_invalid_database() {
     for bytes in [vec![], vec![0; 100], vec![7; 100_000]] {
         assert_eq!(Database::open(bytes).unwrap_err().to_string(), "invalid database");
     }

@@ -42,7 +42,7 @@ fn files_of_all_page_sizes_are_read() {
 }
 
 #[test]
-fn the_older_meta_page_counts_when_the_newer_one_is_damaged() {
+fn corrupt_meta_page_falls_back_to_the_other() {
     let file = include_bytes!("../fixtures/pages-1024.db");
     for page in 0..2 {
         let mut damaged = file.to_vec();
@@ -54,7 +54,7 @@ fn the_older_meta_page_counts_when_the_newer_one_is_damaged() {
 }
 
 #[test]
-fn the_status_of_a_snapshot_is_that_of_etcdutl() {
+fn snapshot_status_matches_etcdutl() {
     let snapshot_3_5 = include_bytes!("../fixtures/etcd-3.5.35.snapshot");
     let snapshot_3_6 = include_bytes!("../fixtures/etcd-3.6.16.snapshot");
     for (file, hash, revision, version) in [
@@ -73,7 +73,7 @@ fn the_status_of_a_snapshot_is_that_of_etcdutl() {
 }
 
 #[test]
-fn the_buckets_of_a_snapshot_hold_what_their_names_promise() {
+fn snapshot_buckets_have_expected_contents() {
     let contents = contents_of(&Database::open(SNAPSHOT.to_vec()).unwrap()).unwrap();
     assert!(contents.keys().map(Vec::as_slice).eq(etcd::BUCKETS.map(str::as_bytes)));
     let bucket = |name: &str| &contents[name.as_bytes()];

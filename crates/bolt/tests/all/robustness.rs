@@ -173,7 +173,7 @@ fn damage(file: &mut Vec<u8>, page_size: usize, rng: &mut Rng) {
 }
 
 #[test]
-fn files_damaged_with_knowledge_of_the_format_are_survived() {
+fn structure_aware_corruption_causes_no_panic_or_hang() {
     let fixed_seed = std::env::var("ETCHED_SEED").ok().map(|seed| seed.parse().unwrap());
     let mut files: Vec<(Vec<u8>, usize)> = vec![
         (include_bytes!("../fixtures/etcd-3.5.35.snapshot").to_vec(), 4096),
@@ -208,7 +208,7 @@ fn files_damaged_with_knowledge_of_the_format_are_survived() {
 }
 
 #[test]
-fn pages_that_run_over_into_each_other_are_not_each_read_with_all_the_others() {
+fn overlapping_overflow_pages_are_rejected_with_bounded_reads() {
     let pairs = (0..4000_u64).map(|n| (n.to_be_bytes().to_vec(), vec![7; 100]));
     let mut file = file_of(&Contents::from([(b"key".to_vec(), pairs.collect())]));
     let pages = file.len() / 4096;

@@ -8,8 +8,8 @@ use etched_fuzz::Rng;
 use crate::common::{Contents, contents, contents_of, file_of};
 
 #[test]
-fn every_contents_come_back_as_they_were() {
-    let mut rng = Rng::for_test("every_contents_come_back_as_they_were");
+fn random_contents_round_trip() {
+    let mut rng = Rng::for_test("random_contents_round_trip");
     for _ in 0..12 {
         let buckets = rng.below(12);
         let pairs = [5, 60, 2000][rng.below(3)];
@@ -29,7 +29,7 @@ fn every_contents_come_back_as_they_were() {
 }
 
 #[test]
-fn branches_over_branches_are_read_in_order() {
+fn multi_level_tree_is_read_in_order() {
     let pairs = (0..60_000_u64).map(|n| (n.to_be_bytes().to_vec(), vec![7; 8])).collect();
     let written = Contents::from([(b"key".to_vec(), pairs)]);
     let database = Database::open(file_of(&written)).unwrap();
@@ -41,7 +41,7 @@ fn branches_over_branches_are_read_in_order() {
 }
 
 #[test]
-fn values_of_any_size_leave_little_of_their_pages_empty() {
+fn page_overhead_is_bounded_for_all_value_sizes() {
     for size in [60, 300, 1000, 1400, 2100, 4100, 9000, 70_000] {
         let pairs = (0..2000_u64).map(|n| (n.to_be_bytes().to_vec(), vec![7; size])).collect();
         let written = Contents::from([(b"key".to_vec(), pairs)]);
@@ -53,7 +53,7 @@ fn values_of_any_size_leave_little_of_their_pages_empty() {
 }
 
 #[test]
-fn keys_out_of_order_are_refused() {
+fn builder_rejects_out_of_order_keys() {
     let mut builder = Builder::measure();
     assert!(matches!(builder.put(b"a", b""), Err(Error::Unwritable(_))), "no bucket");
     builder.bucket(b"b").unwrap();
@@ -65,7 +65,7 @@ fn keys_out_of_order_are_refused() {
 }
 
 #[test]
-fn other_contents_than_were_measured_are_an_error() {
+fn builder_rejects_contents_that_differ_from_measured_layout() {
     let (layout, _) = Builder::measure().finish().unwrap();
     let mut builder = Builder::write(layout, Vec::new()).unwrap();
     builder.bucket(b"key").unwrap();

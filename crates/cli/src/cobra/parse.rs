@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_stand_anywhere_and_in_every_form() {
+    fn flags_are_accepted_in_any_position_and_form() {
         for line in ["a --name b", "--name=b a", "-n b a", "-nb a", "a -n=b"] {
             let args = parse(line).unwrap();
             assert_eq!(
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_list_grows_and_replaces_the_default() {
+    fn repeated_list_flag_appends_and_replaces_the_default() {
         const LIST: Flag<Vec<String>> = Flag::new("list", "d", "");
         for (line, expected) in [
             ("", &["d"][..]),
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_in_the_words_of_cobra() {
+    fn parse_errors_match_cobra_messages() {
         for (line, words) in [
             ("--nope", "unknown flag: --nope"),
             ("-x", "unknown shorthand flag: 'x' in -x"),

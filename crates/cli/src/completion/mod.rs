@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quote_in_a_text_ends_no_string() {
+    fn single_quotes_are_escaped() {
         assert_eq!(quoted("it's", "'\\''"), "'it'\\''s'");
         assert_eq!(quoted("it's", "''"), "'it''s'");
     }

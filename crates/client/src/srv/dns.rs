@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_finds_itself_by_its_url_or_by_the_address() {
+    fn member_matches_own_srv_record_by_url_or_address() {
         let by_url = member("a", "http://A.d:2380");
         assert_eq!(
             discovered_members(&by_url, &[], &["b.d", "a.d"], &[]),
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_new_cluster_has_members_without_an_address() {
+    fn unresolvable_members_are_kept_only_for_new_cluster() {
         let new = member("a", "http://a.d:2380");
         let known = [("a.d", 7)];
         assert_eq!(discovered_members(&new, &[], &["a.d", "b.d"], &known).len(), 2);
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_members_get_the_same_name() {
+    fn generated_member_names_are_unique() {
         let zero = member("0", "http://a.d:2380");
         let names =
             ["1=https://b.d:2380", "2=https://c.d:2380", "0=http://a.d:2380", "3=http://e.d:2380"];
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_with_another_scheme_is_not_this_member() {
+    fn srv_record_with_other_scheme_does_not_match_member() {
         let plain = member("a", "http://a.d:2380");
         assert_eq!(discovered_members(&plain, &["a.d", "b.d"], &[], &[]), ["0=https://b.d:2380"]);
     }

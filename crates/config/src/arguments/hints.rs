@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_misspelt_flag_gets_the_nearest_one_and_a_strange_one_gets_none() {
+    fn misspelled_flag_gets_a_suggestion_only_if_one_is_close() {
         for (unknown, expected) in [
             ("data-dri", "data-dir"),
             ("data_dir", "data-dir"),
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_gets_the_form_that_its_flag_takes() {
+    fn invalid_value_gets_a_hint_with_the_expected_format() {
         for (flag, value, expected_end) in [
             ("quota-backend-bytes", "8GB", Some(": 8589934592")),
             ("max-request-bytes", "1.5Mi", Some(": 1572864")),

@@ -16,7 +16,7 @@ fn reviewed(files: &[(&str, &str)]) -> Result<Review, String> {
 }
 
 #[test]
-fn a_setting_is_found_wherever_a_unit_or_a_compose_file_can_have_it() {
+fn settings_are_found_in_systemd_units_compose_and_env_files() {
     let unit = |rest| format!("[Unit]\nDescription=100%x\n[Service]\n{rest}\n");
     let compose = |rest| {
         format!(
@@ -71,7 +71,7 @@ fn a_setting_is_found_wherever_a_unit_or_a_compose_file_can_have_it() {
 }
 
 #[test]
-fn the_options_of_another_program_are_named_and_not_read_as_flags() {
+fn options_of_other_programs_are_noted_but_not_parsed_as_flags() {
     for (name, value) in [
         ("ETCDCTL_OPTS", "--endpoints=http://127.0.0.1:2379 --user root:secret"),
         ("BACKUP_ARGS", "--name secret"),
@@ -89,7 +89,7 @@ fn the_options_of_another_program_are_named_and_not_read_as_flags() {
 }
 
 #[test]
-fn a_refused_flag_counts_in_a_drop_in_and_in_any_service() {
+fn rejected_flag_is_found_in_drop_ins_and_any_compose_service() {
     let drop_in = ("a.service.d/v2.conf", "[Service]\nExecStart=\nExecStart=etcd --enable-v2");
     for (text, start) in [
         ("[Service]\nExecStart=etcd", "--enable-v2"),
@@ -101,7 +101,7 @@ fn a_refused_flag_counts_in_a_drop_in_and_in_any_service() {
 }
 
 #[test]
-fn a_file_that_does_not_show_all_settings_is_an_error() {
+fn file_with_undeterminable_settings_is_an_error() {
     for (text, cause) in [
         ("[Service]\nExecStart=/opt/start.sh", "it starts /opt/start.sh"),
         ("[Service]\nEnvironment=ETCD_NAME=a", "exactly one ExecStart"),
@@ -120,7 +120,7 @@ fn a_file_that_does_not_show_all_settings_is_an_error() {
 }
 
 #[test]
-fn a_data_directory_in_a_container_is_named_only_by_its_path_on_this_machine() {
+fn container_data_dir_is_reported_only_as_a_host_path() {
     for (source, expected) in [("/srv/etcd", Some("/srv/etcd/a")), ("named", None)] {
         let text =
             format!("services: {{a: {{command: etcd --data-dir /d/a, volumes: ['{source}:/d']}}}}");
@@ -130,7 +130,7 @@ fn a_data_directory_in_a_container_is_named_only_by_its_path_on_this_machine() {
 }
 
 #[test]
-fn the_key_of_signed_tokens_is_looked_for_behind_its_mount() {
+fn jwt_key_path_is_resolved_through_volume_mounts() {
     let text = "services: {a: {command: 'etcd --auth-token jwt,priv-key=/c/key,sign-method=HS256', volumes: ['./keys:/c']}}";
     let review = reviewed(&[("settings", text), ("keys/key", &"k".repeat(64))]).unwrap();
     assert!(review.refused.is_empty(), "{review:?}");
@@ -151,7 +151,7 @@ fn fuzzed_command_lines_are_read_or_refused() {
 }
 
 #[test]
-fn a_tls_port_that_asks_for_certificates_without_a_ca_locks_everybody_out() {
+fn client_cert_auth_without_a_ca_is_reported_as_a_lockout() {
     for (side, prefix) in [("client", ""), ("peer", "peer-")] {
         let ca = format!("--{prefix}trusted-ca-file=ca");
         for (scheme, ca, count) in [("https", "", 1), ("https", ca.as_str(), 0), ("http", "", 0)] {

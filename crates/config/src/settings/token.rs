@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kinds_and_options_are_read_as_etcd_reads_them() {
+    fn auth_token_types_and_options_are_parsed_as_in_etcd() {
         assert_eq!(parse(""), Some(TokenKind::Off));
         assert_eq!(parse("simple"), Some(TokenKind::Simple));
         assert_eq!(parse("simple,x=y"), Some(TokenKind::Simple));
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_refused() {
+    fn invalid_auth_token_settings_are_rejected() {
         for text in [
             "paseto",
             "simple,x",

@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_number_is_taken_once_in_any_order_with_bounded_memory() {
+    fn dedup_window_accepts_each_number_once_with_bounded_memory() {
         let mut sender = DedupWindow::default();
         let accepted = [2, 1, 2, 1, 4, 0].map(|number| sender.insert(number));
         assert_eq!(accepted, [true, true, false, false, true, false]);

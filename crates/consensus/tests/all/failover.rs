@@ -60,7 +60,7 @@ fn forwarded(group: &mut Group) -> (Binding, Message) {
 }
 
 #[test]
-fn one_election_replaces_a_dead_leader_in_whatever_order_the_others_notice() {
+fn dead_leader_is_replaced_in_one_election_in_any_detection_order() {
     for order in [&[2, 3][..], &[3, 2], &[2, 3, 4, 5], &[5, 4, 3, 2], &[4, 2, 5, 3]] {
         for (simultaneously, pre_vote) in [(true, true), (false, true), (true, false)] {
             let voters: Vec<u64> = (1..=order.len() as u64 + 1).collect();
@@ -72,7 +72,7 @@ fn one_election_replaces_a_dead_leader_in_whatever_order_the_others_notice() {
 }
 
 #[test]
-fn no_order_of_the_messages_makes_five_members_wait_for_the_election_timeout() {
+fn five_members_fail_over_before_the_election_timeout_in_any_message_order() {
     for seed in 0..1000 {
         let mut group = group(&[1, 2, 3, 4, 5], |config| config);
         let mut rng = Rng::new(seed);
@@ -102,7 +102,7 @@ fn no_order_of_the_messages_makes_five_members_wait_for_the_election_timeout() {
 }
 
 #[test]
-fn the_member_with_the_longest_log_takes_over_even_if_it_avoids_the_leadership() {
+fn member_with_the_longest_log_wins_despite_avoid_leadership() {
     for avoiding_ids in [&[][..], &[3]] {
         let mut group = group(&[1, 2, 3], avoiding(avoiding_ids));
         group.propose(1, "acknowledged");
@@ -114,7 +114,7 @@ fn the_member_with_the_longest_log_takes_over_even_if_it_avoids_the_leadership()
 }
 
 #[test]
-fn a_wrong_belief_of_a_minority_changes_no_term() {
+fn false_leader_down_report_by_a_minority_does_not_change_the_term() {
     for (voters, mistaken) in [(&[1, 2, 3][..], &[2][..]), (&[1, 2, 3, 4, 5], &[2, 3])] {
         let mut group = group(voters, |config| Config { pre_vote: false, ..config });
         for _ in 0..3 * ELECTION_TICKS {
@@ -128,7 +128,7 @@ fn a_wrong_belief_of_a_minority_changes_no_term() {
 }
 
 #[test]
-fn a_member_that_finds_all_others_down_keeps_its_leader() {
+fn member_that_sees_all_peers_down_keeps_its_leader() {
     let mut group = group(&[1, 2, 3], |config| config);
     group.at(2).node.report_down(3);
     group.at(2).node.report_down(1);
@@ -136,7 +136,7 @@ fn a_member_that_finds_all_others_down_keeps_its_leader() {
 }
 
 #[test]
-fn without_fast_failover_nothing_is_noticed_or_bound() {
+fn disabled_fast_failover_ignores_down_reports_and_binds_no_proposals() {
     let mut group = group(&[1, 2, 3], |config| Config { fast_failover: config.id != 1, ..config });
     assert_eq!(group.at(2).node.propose_bound([Bytes::new()]).unwrap(), Proposed::Unbound);
     let mut group = self::group(&[1, 2, 3], |config| Config { fast_failover: false, ..config });
@@ -145,7 +145,7 @@ fn without_fast_failover_nothing_is_noticed_or_bound() {
 }
 
 #[test]
-fn a_bound_proposal_that_arrives_three_times_is_appended_once() {
+fn duplicated_bound_proposal_is_appended_once() {
     let mut group = group(&[1, 2, 3], |config| config);
     let (binding, message) = forwarded(&mut group);
     group.wire.extend([message.clone(), message]);
@@ -155,7 +155,7 @@ fn a_bound_proposal_that_arrives_three_times_is_appended_once() {
 }
 
 #[test]
-fn a_bound_proposal_is_neither_passed_on_nor_taken_in_a_later_term() {
+fn bound_proposal_is_not_forwarded_or_accepted_in_a_later_term() {
     let mut group = group(&[1, 2, 3], |config| config);
     let (_, message) = forwarded(&mut group);
     for (from, to) in [(1, 3), (3, 1)] {
@@ -169,7 +169,7 @@ fn a_bound_proposal_is_neither_passed_on_nor_taken_in_a_later_term() {
 }
 
 #[test]
-fn a_member_that_avoids_the_leadership_wins_no_election_that_another_can_win() {
+fn avoid_leadership_member_loses_the_election_to_a_willing_one() {
     for is_reported in [true, false] {
         let mut group = group(&[1, 2, 3], avoiding(&[2]));
         report_down(&mut group, 1, if is_reported { &[2, 3] } else { &[] }, false);
@@ -178,7 +178,7 @@ fn a_member_that_avoids_the_leadership_wins_no_election_that_another_can_win() {
 }
 
 #[test]
-fn a_leader_that_avoids_the_leadership_hands_it_to_a_willing_member_only() {
+fn avoid_leadership_leader_transfers_only_to_a_willing_member() {
     let mut group = group(&[1, 2, 3], avoiding(&[1, 3]));
     group.partitioned.insert(2);
     tick_all(&mut group, 4 * ELECTION_TICKS);
@@ -190,7 +190,7 @@ fn a_leader_that_avoids_the_leadership_hands_it_to_a_willing_member_only() {
 }
 
 #[test]
-fn a_leader_that_leaves_chooses_a_willing_successor() {
+fn departing_leader_prefers_a_willing_successor() {
     let mut group = group(&[1, 2, 3], avoiding(&[2]));
     assert_eq!(group.at(1).node.successor(2, |_| true), 3);
     assert_eq!(group.at(1).node.successor(2, |id| id != 3), 2);

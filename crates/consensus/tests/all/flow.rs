@@ -32,7 +32,7 @@ fn bytes(messages: &[Message]) -> usize {
 }
 
 #[test]
-fn a_follower_that_does_not_answer_has_a_bounded_number_of_bytes_under_way() {
+fn in_flight_bytes_to_an_unresponsive_follower_are_bounded() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     let sent = sent_to_2(&mut group, 100);
     assert_eq!(bytes(&sent), 64 * LARGE);
@@ -50,7 +50,7 @@ fn a_follower_that_does_not_answer_has_a_bounded_number_of_bytes_under_way() {
 }
 
 #[test]
-fn few_larger_entries_reach_the_limit_of_bytes_and_many_small_ones_that_of_messages() {
+fn large_entries_hit_the_byte_limit_and_small_ones_the_message_limit() {
     for (size, expected_count) in [(4 * LARGE, 16), (10, 512)] {
         let mut group = Group::led_by(1, &[1, 2, 3]);
         let sent = sent_of_size(&mut group, expected_count + 6, size);
@@ -59,7 +59,7 @@ fn few_larger_entries_reach_the_limit_of_bytes_and_many_small_ones_that_of_messa
 }
 
 #[test]
-fn a_follower_whose_answers_were_lost_is_asked_again_and_answers() {
+fn follower_catches_up_after_its_responses_were_lost() {
     let voters = [1, 2, 3];
     // Retain enough entries. Otherwise the leader would first probe for the end of the follower's log, and detect the
     // loss that way.
@@ -83,7 +83,7 @@ fn a_follower_whose_answers_were_lost_is_asked_again_and_answers() {
 }
 
 #[test]
-fn answers_to_heartbeats_let_no_more_go_to_a_follower_whose_disk_hangs() {
+fn heartbeat_responses_do_not_open_the_window_of_a_stalled_follower() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.partitioned.insert(3);
     group.at(2).disk_works = false;
@@ -107,7 +107,7 @@ fn answers_to_heartbeats_let_no_more_go_to_a_follower_whose_disk_hangs() {
 }
 
 #[test]
-fn what_is_sent_again_counts_once() {
+fn retransmitted_entries_count_once_against_the_window() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     let sent = sent_to_2(&mut group, 40);
     group.at(2).node.step(sent[0].clone()).unwrap();
@@ -125,7 +125,7 @@ fn what_is_sent_again_counts_once() {
 }
 
 #[test]
-fn what_is_lost_does_not_keep_the_window_closed() {
+fn lost_appends_do_not_keep_the_window_closed() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.partitioned.insert(3);
     let sent = sent_to_2(&mut group, 70);
@@ -142,7 +142,7 @@ fn what_is_lost_does_not_keep_the_window_closed() {
 }
 
 #[test]
-fn a_follower_that_lost_what_the_log_has_no_more_is_offered_a_snapshot() {
+fn follower_behind_the_compacted_log_is_offered_a_snapshot() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.partitioned.insert(2);
     for round in 0..100 {
@@ -158,7 +158,7 @@ fn a_follower_that_lost_what_the_log_has_no_more_is_offered_a_snapshot() {
 }
 
 #[test]
-fn a_follower_that_lost_what_was_under_way_catches_up() {
+fn follower_catches_up_after_losing_in_flight_appends() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     sent_to_2(&mut group, 80);
     for _ in 0..12 {
@@ -176,7 +176,7 @@ fn a_follower_that_lost_what_was_under_way_catches_up() {
 }
 
 #[test]
-fn a_follower_that_has_dropped_its_window_gets_a_narrow_one_that_answers_widen() {
+fn window_shrinks_after_dropped_appends_and_grows_with_acks() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     let mut sent = sent_to_2(&mut group, 64).split_off(63);
     let rounds = [(); 8].map(|()| {
@@ -191,7 +191,7 @@ fn a_follower_that_has_dropped_its_window_gets_a_narrow_one_that_answers_widen()
 }
 
 #[test]
-fn a_follower_answers_entries_but_not_the_news_that_they_are_committed() {
+fn follower_acks_entries_but_not_commit_only_appends() {
     let mut group = Group::led_by(1, &[1, 2]);
     let is_response = |message: &Message| message.r#type() == MessageType::MsgAppResp;
     group.propose(1, "a");
@@ -222,7 +222,7 @@ fn a_follower_answers_entries_but_not_the_news_that_they_are_committed() {
 }
 
 #[test]
-fn the_news_of_a_commit_is_answered_if_it_acknowledges_more_or_is_refused() {
+fn commit_only_append_gets_a_response_if_it_acks_more_or_is_rejected() {
     for (index, log_term) in [(1, 1), (7, 1)] {
         let mut group = Group::led_by(1, &[1, 2]);
         group.propose(1, "a");
@@ -244,7 +244,7 @@ fn the_news_of_a_commit_is_answered_if_it_acknowledges_more_or_is_refused() {
 }
 
 #[test]
-fn only_a_follower_whose_window_is_closed_is_asked_for_the_last_entry_that_was_sent() {
+fn probe_uses_the_last_sent_index_of_a_full_window() {
     for (entries, probe_index) in [(3, None), (520, Some(513))] {
         let mut group = Group::led_by(1, &[1, 2, 3]);
         sent_of_size(&mut group, entries, 1);
@@ -259,7 +259,7 @@ fn only_a_follower_whose_window_is_closed_is_asked_for_the_last_entry_that_was_s
 }
 
 #[test]
-fn a_leader_knows_the_requests_that_it_has_not_applied() {
+fn leader_lists_its_unapplied_requests() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     assert!(group.propose(1, "applied"));
     group.run();
@@ -271,7 +271,7 @@ fn a_leader_knows_the_requests_that_it_has_not_applied() {
 }
 
 #[test]
-fn reads_do_not_multiply_the_probes_of_a_follower_that_drops_entries() {
+fn reads_cause_no_extra_probes_to_a_follower_that_drops_entries() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     let is_dropped = |message: &Message| message.to() == 2 && !message.entries.is_empty();
     group.at(1).node.report_unreachable(2);

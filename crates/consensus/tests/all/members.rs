@@ -13,7 +13,7 @@ fn change(kind: ConfChangeKind, node_id: u64) -> ConfChange {
 }
 
 #[test]
-fn all_four_changes_travel_in_etcds_bytes_from_a_leader_and_from_a_follower() {
+fn all_conf_change_types_use_etcd_encoding_from_leader_and_follower() {
     use ConfChangeKind::{AddLearnerNode, AddNode, RemoveNode, UpdateNode};
     for proposer in [1, 2] {
         let mut group = Group::led_by(1, &[1, 2, 3]);
@@ -50,7 +50,7 @@ fn all_four_changes_travel_in_etcds_bytes_from_a_leader_and_from_a_follower() {
 }
 
 #[test]
-fn what_is_to_be_written_has_etcds_bytes_too() {
+fn conf_change_is_persisted_in_etcd_encoding() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(1).disk_works = false;
     let change = change(ConfChangeKind::AddLearnerNode, 4);
@@ -60,7 +60,7 @@ fn what_is_to_be_written_has_etcds_bytes_too() {
 }
 
 #[test]
-fn a_second_change_before_the_first_is_applied_becomes_an_empty_entry() {
+fn second_pending_conf_change_becomes_an_empty_entry() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     for kind in [ConfChangeKind::AddLearnerNode, ConfChangeKind::RemoveNode] {
         assert!(group.at(1).node.propose_conf_change(&change(kind, 4)).unwrap());
@@ -72,7 +72,7 @@ fn a_second_change_before_the_first_is_applied_becomes_an_empty_entry() {
 }
 
 #[test]
-fn a_leader_that_is_removed_follows_at_once() {
+fn removed_leader_steps_down_immediately() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(1).node.propose_conf_change(&change(ConfChangeKind::RemoveNode, 1)).unwrap();
     group.run();
@@ -83,7 +83,7 @@ fn a_leader_that_is_removed_follows_at_once() {
 }
 
 #[test]
-fn a_member_that_joins_with_nothing_takes_the_log_and_its_members() {
+fn empty_joining_member_receives_the_log_and_membership() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.members.insert(4, Member::new(4, &[], &[]));
     // As in etcd, the initial members are recorded in the log.
@@ -103,7 +103,7 @@ fn a_member_that_joins_with_nothing_takes_the_log_and_its_members() {
 }
 
 #[test]
-fn leadership_is_handed_to_whom_the_leader_or_a_follower_says() {
+fn leader_or_follower_can_request_a_leadership_transfer() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(1).node.transfer_leader(2);
     group.run();
@@ -114,7 +114,7 @@ fn leadership_is_handed_to_whom_the_leader_or_a_follower_says() {
 }
 
 #[test]
-fn a_leader_that_is_handing_over_takes_no_change() {
+fn leader_rejects_conf_changes_during_a_transfer() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(1).node.transfer_leader(2);
     assert!(!group.at(1).node.accepts_conf_changes(), "raft would drop the conf change");
@@ -127,7 +127,7 @@ fn a_leader_that_is_handing_over_takes_no_change() {
 
 /// This is the purpose of pre-vote: the follower does not raise its term until it could win an election.
 #[test]
-fn a_follower_that_was_cut_off_unseats_nobody_when_it_comes_back() {
+fn rejoining_partitioned_follower_does_not_disrupt_the_leader() {
     let pass = |group: &mut Group| {
         for _ in 0..6 * ELECTION_TICKS {
             for id in [1, 2, 3] {
@@ -150,7 +150,7 @@ fn a_follower_that_was_cut_off_unseats_nobody_when_it_comes_back() {
 }
 
 #[test]
-fn followers_forward_what_is_proposed_to_them() {
+fn followers_forward_proposals_to_the_leader() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     assert!(group.propose(2, "by way of the leader"));
     group.run();
@@ -164,7 +164,7 @@ fn followers_forward_what_is_proposed_to_them() {
 }
 
 #[test]
-fn proposals_need_a_leader_that_is_not_handing_over() {
+fn proposals_need_a_leader_with_no_transfer_in_progress() {
     let states = |group: &mut Group, id| {
         let node = &group.at(id).node;
         (node.accepts_proposals(), node.is_transferring_leadership(), node.term())
@@ -177,14 +177,14 @@ fn proposals_need_a_leader_that_is_not_handing_over() {
 }
 
 #[test]
-fn a_follower_keeps_its_leader_when_another_member_is_removed() {
+fn follower_keeps_its_leader_when_another_member_is_removed() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(2).node.apply_conf_change(&change(ConfChangeKind::RemoveNode, 3)).unwrap();
     assert_eq!(group.at(2).node.leader(), 1);
 }
 
 #[test]
-fn only_the_sole_voter_without_learners_writes_its_log_itself() {
+fn only_a_sole_voter_without_learners_syncs_inline() {
     let inline = |id, voters: &[u64], learners: &[u64]| {
         Member::new(id, voters, learners).node.syncs_inline()
     };
@@ -214,7 +214,7 @@ fn refusals(group: &mut Group, kind: MessageType, from: u64, term: u64) -> Vec<u
 }
 
 #[test]
-fn a_member_with_a_high_term_elects_a_voter_although_it_has_missed_changes_of_members() {
+fn member_with_a_high_term_and_stale_membership_does_not_block_an_election() {
     for (voters, learners) in [(&[1, 2, 3][..], &[][..]), (&[1, 2, 3], &[4]), (&[1, 4], &[3])] {
         let mut group = with_a_member_behind(voters, learners);
         refusals(&mut group, MessageType::MsgHeartbeat, 1, 100);
@@ -223,7 +223,7 @@ fn a_member_with_a_high_term_elects_a_voter_although_it_has_missed_changes_of_me
 }
 
 #[test]
-fn an_old_vote_request_is_answered_only_if_nobody_else_tells_the_term() {
+fn stale_vote_request_gets_a_rejection_only_if_needed_to_spread_the_term() {
     let mut group = with_a_member_behind(&[1, 2, 3], &[]);
     refusals(&mut group, MessageType::MsgHeartbeat, 1, 100);
     assert_eq!(refusals(&mut group, MessageType::MsgVote, 4, 5), [], "there is a leader");
@@ -235,7 +235,7 @@ fn an_old_vote_request_is_answered_only_if_nobody_else_tells_the_term() {
 }
 
 #[test]
-fn a_learner_answers_an_old_vote_request_when_its_leader_is_silent_for_an_election_timeout() {
+fn learner_rejects_a_stale_vote_request_after_an_election_timeout() {
     let mut group = with_a_member_behind(&[1, 4], &[3]);
     refusals(&mut group, MessageType::MsgHeartbeat, 1, 100);
     for _ in 0..ELECTION_TICKS {
@@ -246,7 +246,7 @@ fn a_learner_answers_an_old_vote_request_when_its_leader_is_silent_for_an_electi
 }
 
 #[test]
-fn a_transfer_goes_on_after_the_transferee_has_ignored_the_first_request() {
+fn transfer_is_retried_after_a_lost_timeout_now() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(1).node.transfer_leader(2);
     group.run_holding(|message| message.r#type() == MessageType::MsgTimeoutNow);

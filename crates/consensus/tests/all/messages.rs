@@ -48,7 +48,7 @@ fn step_follower(message: Message) -> Result<(), InvalidMessage> {
 }
 
 #[test]
-fn messages_of_the_own_node_do_not_come_from_outside() {
+fn local_and_unknown_message_types_are_rejected() {
     for kind in [
         MessageType::MsgHup,
         MessageType::MsgBeat,
@@ -66,7 +66,7 @@ fn messages_of_the_own_node_do_not_come_from_outside() {
 }
 
 #[test]
-fn an_empty_snapshot_as_etcd_3_5_writes_it_into_every_message_is_no_snapshot() {
+fn empty_snapshot_field_from_etcd_3_5_is_ignored() {
     let metadata = SnapshotMetadata {
         conf_state: Some(ConfState { auto_leave: Some(false), ..ConfState::default() }),
         index: Some(0),
@@ -83,7 +83,7 @@ fn an_empty_snapshot_as_etcd_3_5_writes_it_into_every_message_is_no_snapshot() {
 }
 
 #[test]
-fn senders_and_receivers_must_be_right() {
+fn invalid_sender_or_recipient_is_rejected() {
     let heartbeat = message(MessageType::MsgHeartbeat, 5);
     for from in [0, 1] {
         let invalid = Message { from: Some(from), ..heartbeat.clone() };
@@ -100,7 +100,7 @@ fn senders_and_receivers_must_be_right() {
 
 /// The proposal was sent to a leader that was paused, and had been deposed by the time it resumed.
 #[test]
-fn a_proposal_that_comes_back_to_who_made_it_and_leads_now_is_taken() {
+fn proposal_forwarded_back_to_its_origin_is_accepted_if_it_now_leads() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     let entries = vec![Entry { data: Some("k".into()), ..Entry::default() }];
     let proposal =
@@ -112,13 +112,13 @@ fn a_proposal_that_comes_back_to_who_made_it_and_leads_now_is_taken() {
 }
 
 #[test]
-fn an_empty_proposal_is_refused() {
+fn empty_proposal_is_rejected() {
     let empty = Message { term: None, ..message(MessageType::MsgProp, 0) };
     assert_eq!(step_follower(empty), Err(InvalidMessage::EntryCount(0)));
 }
 
 #[test]
-fn what_is_forwarded_has_no_term() {
+fn forwarded_message_with_a_term_is_rejected() {
     let proposal = Message { entries: vec![entry(0, 0)], ..message(MessageType::MsgProp, 5) };
     assert_eq!(step_follower(proposal), Err(InvalidMessage::Term(5)));
     let read = Message { entries: vec![entry(0, 0)], ..message(MessageType::MsgReadIndex, 5) };
@@ -128,7 +128,7 @@ fn what_is_forwarded_has_no_term() {
 }
 
 #[test]
-fn terms_and_indexes_that_cannot_be_are_refused() {
+fn out_of_range_terms_and_indexes_are_rejected() {
     let heartbeat = message(MessageType::MsgHeartbeat, 5);
     for term in [0, 1 << 62, u64::MAX] {
         let invalid = Message { term: Some(term), ..heartbeat.clone() };
@@ -139,7 +139,7 @@ fn terms_and_indexes_that_cannot_be_are_refused() {
 }
 
 #[test]
-fn a_commit_index_beyond_the_log_is_refused_with_what_it_means() {
+fn heartbeat_commit_beyond_the_log_is_rejected_with_an_explanation() {
     let beyond_log = Message { commit: Some(7), ..message(MessageType::MsgHeartbeat, 5) };
     let error = step_follower(beyond_log).unwrap_err();
     assert_eq!(error, InvalidMessage::CommitBeyondLog { commit: 7, last: 1 });
@@ -150,7 +150,7 @@ fn a_commit_index_beyond_the_log_is_refused_with_what_it_means() {
 }
 
 #[test]
-fn an_append_far_beyond_the_log_without_a_term_does_not_match() {
+fn append_beyond_the_log_without_a_log_term_is_rejected() {
     let beyond_log = Message { index: Some(1000), log_term: None, ..append(vec![entry(1001, 5)]) };
     assert_eq!(step_follower(beyond_log), Err(InvalidMessage::Term(0)));
     let rejected = Message { index: Some(1000), ..append(vec![entry(1001, 5)]) };
@@ -158,7 +158,7 @@ fn an_append_far_beyond_the_log_without_a_term_does_not_match() {
 }
 
 #[test]
-fn entries_follow_each_other() {
+fn non_contiguous_or_malformed_entries_are_rejected() {
     let refused = |entries: Vec<Entry>, at: u64| match step_follower(append(entries)) {
         Err(InvalidMessage::Entry { index, .. }) => assert_eq!(index, at),
         other => panic!("{other:?}"),
@@ -186,7 +186,7 @@ fn entries_follow_each_other() {
 }
 
 #[test]
-fn an_answer_beyond_the_log_is_refused() {
+fn append_response_beyond_the_log_is_rejected() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     let term = group.at(1).node.term();
     let beyond_log = Message { index: Some(9), ..message(MessageType::MsgAppResp, term) };
@@ -195,7 +195,7 @@ fn an_answer_beyond_the_log_is_refused() {
 }
 
 #[test]
-fn a_read_has_one_context_of_bounded_length() {
+fn read_index_needs_exactly_one_context_of_bounded_length() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     let read = |entries| Message { entries, term: None, ..message(MessageType::MsgReadIndex, 0) };
     for (entries, expected) in [
@@ -211,7 +211,7 @@ fn a_read_has_one_context_of_bounded_length() {
 }
 
 #[test]
-fn snapshots_without_a_place_or_with_impossible_members_are_refused() {
+fn snapshot_with_an_invalid_index_term_or_membership_is_rejected() {
     for invalid in [
         message(MessageType::MsgSnap, 5),
         snapshot(0, 1, &[1, 2]),
@@ -231,7 +231,7 @@ fn snapshots_without_a_place_or_with_impossible_members_are_refused() {
 }
 
 #[test]
-fn fields_for_the_own_disk_and_strange_parts_are_refused() {
+fn heartbeat_with_unexpected_fields_is_rejected() {
     let heartbeat = message(MessageType::MsgHeartbeat, 5);
     for invalid in [
         Message { vote: Some(1), ..heartbeat.clone() },
@@ -244,7 +244,7 @@ fn fields_for_the_own_disk_and_strange_parts_are_refused() {
 }
 
 #[test]
-fn a_vote_that_nobody_asked_for_makes_no_leader() {
+fn unsolicited_vote_does_not_elect_a_leader() {
     let mut group = Group::new(&[1, 2, 3]);
     group.at(1).disk_works = false;
     group.at(1).node.campaign().unwrap();
@@ -257,7 +257,7 @@ fn a_vote_that_nobody_asked_for_makes_no_leader() {
 }
 
 #[test]
-fn a_context_and_the_entries_of_a_message_have_limits() {
+fn message_context_and_entries_have_size_limits() {
     let heartbeat = |bytes| Message {
         context: Some(vec![0; bytes].into()),
         ..message(MessageType::MsgHeartbeat, 5)
@@ -278,20 +278,20 @@ fn a_context_and_the_entries_of_a_message_have_limits() {
 }
 
 #[test]
-fn half_of_the_metadata_of_a_snapshot_is_not_empty() {
+fn partial_snapshot_metadata_in_a_heartbeat_is_rejected() {
     let snapshot = snapshot(9, 0, &[]).snapshot;
     let result = step_follower(Message { snapshot, ..message(MessageType::MsgHeartbeat, 5) });
     assert_eq!(result, Err(InvalidMessage::Foreign("snapshot metadata")));
 }
 
 #[test]
-fn a_late_answer_to_a_former_leader_is_not_compared_with_its_log() {
+fn late_append_response_to_a_former_leader_is_not_checked_against_its_log() {
     let late = Message { index: Some(9), ..message(MessageType::MsgAppResp, 1) };
     assert_eq!(step_follower(late), Ok(()));
 }
 
 #[test]
-fn a_snapshot_in_the_middle_of_a_change_of_several_members_is_refused() {
+fn snapshot_with_a_joint_configuration_is_rejected() {
     for incomplete in [
         ConfState { voters_outgoing: vec![3], ..ConfState::default() },
         ConfState { learners_next: vec![3], ..ConfState::default() },

@@ -7,7 +7,7 @@ use etched_proto::raftpb::{Message, MessageType};
 use crate::support::Group;
 
 #[test]
-fn a_leader_and_a_follower_answer_with_what_is_committed() {
+fn read_index_returns_the_commit_index_on_leader_and_follower() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.propose(1, "a");
     group.run();
@@ -24,13 +24,13 @@ fn a_leader_and_a_follower_answer_with_what_is_committed() {
 }
 
 #[test]
-fn without_a_leader_no_read_begins() {
+fn read_index_fails_without_a_leader() {
     let mut group = Group::new(&[1, 2, 3]);
     assert_eq!(group.at(1).node.read_index(), None);
 }
 
 #[test]
-fn a_leader_alone_in_its_partition_answers_no_read() {
+fn partitioned_leader_confirms_no_read() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.partitioned.insert(1);
     assert!(group.at(1).node.read_index().is_some());
@@ -41,7 +41,7 @@ fn a_leader_alone_in_its_partition_answers_no_read() {
 /// etcd issue 20418: pending reads are matched to acknowledgements by context alone. A leader that was deposed while
 /// paused receives a duplicated request, and an acknowledgement from before it was deposed.
 #[test]
-fn a_paused_leader_does_not_answer_a_new_read_with_an_old_acknowledgement() {
+fn paused_leader_does_not_confirm_a_new_read_with_a_stale_ack() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(2).node.read_index().unwrap();
     let requests = group.at(2).drain();
@@ -75,7 +75,7 @@ fn a_paused_leader_does_not_answer_a_new_read_with_an_old_acknowledgement() {
 }
 
 #[test]
-fn no_two_attempts_and_no_two_lives_have_the_same_context() {
+fn read_contexts_are_unique_across_attempts_and_restarts() {
     let mut contexts = std::collections::BTreeSet::new();
     for boot in [1, 2] {
         let mut group = Group::new(&[1, 2, 3]);
@@ -104,7 +104,7 @@ fn no_two_attempts_and_no_two_lives_have_the_same_context() {
 }
 
 #[test]
-fn a_new_leader_answers_reads_only_after_its_first_entry_is_committed() {
+fn new_leader_confirms_reads_only_after_committing_its_first_entry() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     for id in [1, 2, 3] {
         group.propose(1, &format!("entry {id}"));

@@ -30,7 +30,7 @@ fn leader_removed_unannounced() -> Group {
 }
 
 #[test]
-fn a_removed_leader_tells_the_one_that_is_left_until_it_knows() {
+fn removed_leader_resends_the_commit_to_the_remaining_member() {
     let mut group = leader_removed_unannounced();
     group.tick(1);
     group.run();
@@ -44,7 +44,7 @@ fn a_removed_leader_tells_the_one_that_is_left_until_it_knows() {
 
 /// Drops the removed member's appends to simulate a restart, after which it no longer knows that it was the leader.
 #[test]
-fn a_removed_member_that_is_asked_for_its_vote_says_what_is_committed() {
+fn removed_member_reports_its_commit_index_in_a_vote_response() {
     let mut group = leader_removed_unannounced();
     for _ in 0..4 * ELECTION_TICKS {
         group.tick(2);
@@ -56,7 +56,7 @@ fn a_removed_member_that_is_asked_for_its_vote_says_what_is_committed() {
 
 /// A leadership transfer raised member 2's term, and its vote request was lost. Member 1 has the longer log.
 #[test]
-fn a_removed_member_of_an_older_term_says_what_is_committed() {
+fn removed_member_with_an_older_term_reports_its_commit_index() {
     let mut group = Group::led_by(1, &[1, 2]);
     assert!(group.at(1).node.propose_conf_change(&remove(1)).unwrap());
     group.run_holding(|message| message.from() == 2);
@@ -77,7 +77,7 @@ fn a_removed_member_of_an_older_term_says_what_is_committed() {
 }
 
 #[test]
-fn an_old_refusal_that_commits_nothing_new_does_not_end_a_campaign() {
+fn stale_pre_vote_rejection_without_a_new_commit_does_not_end_a_campaign() {
     let mut group = Group::led_by(1, &[1, 2]);
     let old = group.at(1).node.term();
     let from_member_1 = |kind: MessageType, term| Message {
@@ -101,7 +101,7 @@ fn an_old_refusal_that_commits_nothing_new_does_not_end_a_campaign() {
 }
 
 #[test]
-fn a_removed_leader_says_nothing_more_when_another_one_leads() {
+fn removed_leader_stops_sending_once_a_new_leader_is_elected() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(1).node.propose_conf_change(&remove(1)).unwrap();
     group.run();
@@ -114,7 +114,7 @@ fn a_removed_leader_says_nothing_more_when_another_one_leads() {
 }
 
 #[test]
-fn what_is_proposed_where_the_leader_was_removed_waits_for_the_next_one() {
+fn proposals_are_not_forwarded_to_a_removed_leader() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(1).node.propose_conf_change(&remove(1)).unwrap();
     group.run();
@@ -131,7 +131,7 @@ fn what_is_proposed_where_the_leader_was_removed_waits_for_the_next_one() {
 
 /// Member 2 proposes the removal of member 1 before it learns that it has been removed itself.
 #[test]
-fn a_forwarded_removal_of_the_last_voter_is_dropped() {
+fn forwarded_removal_of_the_last_voter_is_dropped() {
     let mut group = Group::led_by(1, &[1, 2]);
     assert!(group.at(2).node.propose_conf_change(&remove(1)).unwrap());
     let late = filter_by_type(&group.at(2).drain(), MessageType::MsgProp).pop().unwrap();
@@ -152,7 +152,7 @@ fn a_forwarded_removal_of_the_last_voter_is_dropped() {
 }
 
 #[test]
-fn members_change_only_when_the_disk_knows_that_the_change_is_committed() {
+fn conf_change_is_applied_only_after_its_commit_is_persisted() {
     let mut group = Group::led_by(1, &[1, 2]);
     group.at(1).node.propose_conf_change(&remove(2)).unwrap();
     group.propose(1, "behind");
@@ -193,7 +193,7 @@ fn commit_with_hanging_disk(group: &mut Group, change: &ConfChange) -> u64 {
 }
 
 #[test]
-fn the_other_of_two_voters_learns_of_its_removal_after_the_leader_has_stored_the_commit() {
+fn follower_of_two_learns_of_its_removal_after_the_leader_persists_the_commit() {
     let mut group = Group::led_by(1, &[1, 2]);
     let index = commit_with_hanging_disk(&mut group, &remove(2));
     // Heartbeats and ReadIndex responses also carry the commit index.
@@ -208,7 +208,7 @@ fn the_other_of_two_voters_learns_of_its_removal_after_the_leader_has_stored_the
 }
 
 #[test]
-fn other_membership_changes_are_announced_before_the_leader_has_stored_the_commit() {
+fn other_conf_changes_are_announced_before_the_leader_persists_the_commit() {
     let addition = ConfChange { kind: ConfChangeKind::AddNode, ..remove(3) };
     let cases: [(&[u64], _); 4] =
         [(&[1, 2], remove(1)), (&[1, 2], remove(9)), (&[1, 2], addition), (&[1, 2, 3], remove(2))];
@@ -220,7 +220,7 @@ fn other_membership_changes_are_announced_before_the_leader_has_stored_the_commi
 }
 
 #[test]
-fn an_idle_member_writes_its_commit_index_once() {
+fn idle_member_persists_its_commit_index_once() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.propose(1, "last");
     group.run();
@@ -246,7 +246,7 @@ fn an_idle_member_writes_its_commit_index_once() {
 /// A lagging follower would treat the removed member as leader, refuse to vote for others, and never receive its
 /// missing entries.
 #[test]
-fn a_removed_leader_tells_nobody_who_lacks_entries() {
+fn removed_leader_sends_nothing_to_a_lagging_follower() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.partitioned.insert(3);
     group.at(1).node.propose_conf_change(&remove(1)).unwrap();
@@ -259,7 +259,7 @@ fn a_removed_leader_tells_nobody_who_lacks_entries() {
 }
 
 #[test]
-fn a_leader_takes_a_change_when_it_has_applied_the_one_before() {
+fn leader_accepts_a_conf_change_only_after_applying_the_previous_one() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     assert!(group.at(1).node.accepts_conf_changes());
     group.at(1).node.propose_conf_change(&remove(3)).unwrap();

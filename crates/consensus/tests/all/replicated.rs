@@ -30,7 +30,7 @@ fn write_mebibytes(group: &mut Group, count: usize) -> [bool; 3] {
 }
 
 #[test]
-fn entries_that_all_members_have_are_freed_unless_they_are_few_or_not_stored() {
+fn fully_replicated_entries_are_freed_unless_few_or_not_yet_stored() {
     let mut group = group();
     group.at(2).node.set_stored(0);
     assert_eq!(write_mebibytes(&mut group, 3), [true; 3]);
@@ -38,7 +38,7 @@ fn entries_that_all_members_have_are_freed_unless_they_are_few_or_not_stored() {
 }
 
 #[test]
-fn entries_that_a_learner_lacks_stay_for_the_next_leader() {
+fn entries_that_a_learner_lacks_are_kept_for_the_next_leader() {
     let mut group = group();
     group.partitioned.insert(3);
     assert_eq!(write_mebibytes(&mut group, 8), [true; 3]);
@@ -51,7 +51,7 @@ fn entries_that_a_learner_lacks_stay_for_the_next_leader() {
 }
 
 #[test]
-fn a_leader_keeps_large_entries_for_an_absent_member_up_to_their_number_and_its_limits() {
+fn leader_retains_entries_for_an_absent_member_within_count_and_size_limits() {
     let keeps = |catch_up_entries, catch_up_bytes, memory_bytes| {
         let mut group = Group::default();
         for id in ALL {
@@ -105,7 +105,7 @@ fn new_leader_keeps(
 }
 
 #[test]
-fn a_new_leader_keeps_large_entries_for_a_silent_member_up_to_their_number_and_size() {
+fn new_leader_retains_entries_for_a_silent_member_within_count_and_size_limits() {
     let limit = |node: &mut Node| node.set_catch_up_bytes_max(12 * MIB);
     assert!(new_leader_keeps(20, limit, 0, 6), "written after the election");
     assert!(new_leader_keeps(20, limit, 6, 1), "written before the election");
@@ -114,7 +114,7 @@ fn a_new_leader_keeps_large_entries_for_a_silent_member_up_to_their_number_and_s
 }
 
 #[test]
-fn a_new_leader_keeps_the_backlog_of_a_silent_member_up_to_its_size() {
+fn new_leader_retains_the_backlog_of_a_silent_member_within_the_size_limit() {
     let limit = |node: &mut Node| node.set_backlog_bytes_max(12 * MIB);
     assert!(new_leader_keeps(3, limit, 0, 8));
     assert!(!new_leader_keeps(3, limit, 0, 14));

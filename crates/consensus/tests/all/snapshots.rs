@@ -49,7 +49,7 @@ fn offered(group: &mut Group) -> Message {
 }
 
 #[test]
-fn a_snapshot_is_asked_for_made_sent_and_installed() {
+fn snapshot_is_requested_sent_and_installed() {
     let mut group = lagging();
     let message = offered(&mut group);
     assert_eq!(group.at(1).node.peers()[2].pending_snapshot, 21);
@@ -75,7 +75,7 @@ fn a_snapshot_is_asked_for_made_sent_and_installed() {
 
 /// etcd issue 18055.
 #[test]
-fn a_second_snapshot_before_the_first_is_installed_is_refused() {
+fn second_snapshot_is_rejected_until_the_first_is_installed() {
     let mut group = lagging();
     let message = offered(&mut group);
     group.at(3).holds_install = true;
@@ -92,7 +92,7 @@ fn a_second_snapshot_before_the_first_is_installed_is_refused() {
 
 /// raft-rs panics if a snapshot is applied before it is reported as persisted.
 #[test]
-fn a_snapshot_whose_next_entry_is_being_replaced_comes_out_when_raft_counts_it() {
+fn snapshot_is_installed_only_once_persisted_despite_a_replaced_next_entry() {
     let mut group = lagging();
     let message = offered(&mut group);
     let term = message.term();
@@ -124,7 +124,7 @@ fn a_snapshot_whose_next_entry_is_being_replaced_comes_out_when_raft_counts_it()
 
 /// A campaign would make raft-rs read entries that the snapshot has replaced.
 #[test]
-fn nobody_campaigns_while_a_snapshot_is_installed() {
+fn member_does_not_campaign_while_installing_a_snapshot() {
     let mut group = lagging();
     let message = offered(&mut group);
     group.at(3).holds_install = true;
@@ -143,7 +143,7 @@ fn nobody_campaigns_while_a_snapshot_is_installed() {
 }
 
 #[test]
-fn a_snapshot_that_did_not_arrive_is_asked_for_again() {
+fn failed_snapshot_is_requested_again() {
     let mut group = lagging();
     offered(&mut group);
     group.at(1).snapshots_wanted.clear();
@@ -156,7 +156,7 @@ fn a_snapshot_that_did_not_arrive_is_asked_for_again() {
 }
 
 #[test]
-fn a_snapshot_that_the_log_has_moved_away_from_is_not_sent() {
+fn snapshot_older_than_the_log_is_not_sent() {
     let mut group = lagging();
     let mark = SnapshotMark { index: 3, term: 1, conf_state: Some(Default::default()) };
     assert!(!group.at(1).node.offer_snapshot(3, &mark));
@@ -164,7 +164,7 @@ fn a_snapshot_that_the_log_has_moved_away_from_is_not_sent() {
 }
 
 #[test]
-fn the_sender_of_a_snapshot_hears_whether_it_is_wanted() {
+fn offer_snapshot_returns_false_if_the_snapshot_is_not_needed() {
     let mut group = lagging();
     let mark = offered(&mut group).snapshot.unwrap().metadata.unwrap();
     let mark = SnapshotMark { index: mark.index(), term: 1, conf_state: mark.conf_state };
@@ -176,7 +176,7 @@ fn the_sender_of_a_snapshot_hears_whether_it_is_wanted() {
 }
 
 #[test]
-fn a_snapshot_for_a_member_that_is_silent_is_kept_until_it_is_heard_of() {
+fn snapshot_for_an_inactive_member_is_held_until_it_responds() {
     let mut group = lagging();
     group.partitioned.insert(3);
     for _ in 0..3 * ELECTION_TICKS {
@@ -196,7 +196,7 @@ fn a_snapshot_for_a_member_that_is_silent_is_kept_until_it_is_heard_of() {
 }
 
 #[test]
-fn entries_behind_a_snapshot_stay_for_a_member_that_takes_it_in_and_for_no_other() {
+fn entries_after_a_snapshot_are_retained_only_for_a_member_receiving_it() {
     let retains_entries = |delivered: Option<bool>, is_removed: bool| {
         let mut group = lagging();
         offered(&mut group);
@@ -226,7 +226,7 @@ fn entries_behind_a_snapshot_stay_for_a_member_that_takes_it_in_and_for_no_other
 }
 
 #[test]
-fn twice_as_many_bytes_stay_for_a_member_that_needs_a_newer_snapshot() {
+fn retention_limit_doubles_for_a_member_that_needs_a_newer_snapshot() {
     let large = Bytes::from(vec![0; 100 << 20]);
     let retains_600_mib = |group: &mut Group| {
         let snapshot = group.at(1).node.commit();
@@ -311,7 +311,7 @@ fn write_after(group: &mut Group, seconds: u64) {
 }
 
 #[test]
-fn a_member_catches_up_from_the_spill_however_long_that_takes() {
+fn slow_member_catches_up_from_the_spill_file() {
     let (mut group, spilled) = after_a_long_snapshot();
     for readable in (24..90).step_by(5) {
         spilled.lock().unwrap().readable = readable;
@@ -324,7 +324,7 @@ fn a_member_catches_up_from_the_spill_however_long_that_takes() {
 }
 
 #[test]
-fn a_member_gets_another_snapshot_if_the_spill_fails_or_it_makes_no_progress() {
+fn member_gets_a_new_snapshot_if_the_spill_fails_or_stalls() {
     for (has_failed, seconds) in [(true, 0), (false, 31)] {
         let (mut group, spilled) = after_a_long_snapshot();
         spilled.lock().unwrap().has_failed = has_failed;
@@ -337,7 +337,7 @@ fn a_member_gets_another_snapshot_if_the_spill_fails_or_it_makes_no_progress() {
 }
 
 #[test]
-fn a_former_leader_drops_its_spill() {
+fn former_leader_drops_its_spill() {
     let (mut group, spilled) = after_a_long_snapshot();
     group.at(1).node.transfer_leader(2);
     group.run();
@@ -345,7 +345,7 @@ fn a_former_leader_drops_its_spill() {
 }
 
 #[test]
-fn the_spill_is_freed_without_further_writes() {
+fn spill_is_freed_without_further_writes() {
     let (mut group, spilled) = after_a_long_snapshot();
     spilled.lock().unwrap().readable = u64::MAX;
     for _ in 0..2 {

@@ -96,7 +96,7 @@ fn texts(entries: &[Entry]) -> Vec<String> {
 }
 
 #[test]
-fn a_sole_voter_leads_after_its_vote_and_may_answer_reads_after_its_first_entry() {
+fn sole_voter_becomes_leader_and_commits_its_first_entry() {
     let mut node = open(&SimDisk::new(), &SnapshotMark::default()).expect("a fresh log");
     assert!(!node.node.is_sole_leader());
     node.node.campaign().expect("a sole voter can campaign");
@@ -107,7 +107,7 @@ fn a_sole_voter_leads_after_its_vote_and_may_answer_reads_after_its_first_entry(
 }
 
 #[test]
-fn a_batch_is_committed_with_one_sync() {
+fn batch_is_committed_with_one_fsync() {
     let disk = SimDisk::new();
     let mut node = open(&disk, &SnapshotMark::default()).expect("a fresh log");
     lead(&mut node).expect("the disk works");
@@ -118,13 +118,13 @@ fn a_batch_is_committed_with_one_sync() {
 }
 
 #[test]
-fn a_node_that_does_not_lead_takes_no_proposal() {
+fn non_leader_rejects_proposals() {
     let mut node = open(&SimDisk::new(), &SnapshotMark::default()).expect("a fresh log");
     assert!(!node.node.propose([Bytes::from_static(b"a")]).expect("no disk fault is injected"));
 }
 
 #[test]
-fn a_crash_at_any_operation_loses_nothing_that_was_committed_and_invents_nothing() {
+fn crash_at_any_operation_keeps_committed_entries_and_adds_none() {
     for crash_at in 0..120 {
         for loss in [Loss::Unsynced, Loss::Torn(crash_at)] {
             run_until_crash(crash_at, loss);
@@ -164,7 +164,7 @@ fn run_until_crash(crash_at: u64, loss: Loss) {
 }
 
 #[test]
-fn a_checkpoint_shortens_the_log_and_the_rest_is_replayed() {
+fn checkpoint_truncates_the_wal_and_later_entries_are_replayed() {
     let disk = SimDisk::new();
     let mut node = open(&disk, &SnapshotMark::default()).expect("a fresh log");
     lead(&mut node).expect("the disk works");
@@ -188,7 +188,7 @@ fn a_checkpoint_shortens_the_log_and_the_rest_is_replayed() {
 }
 
 #[test]
-fn a_store_ahead_of_its_log_is_refused() {
+fn store_ahead_of_the_log_is_rejected() {
     let start = InitialState {
         hard_state: Default::default(),
         mark: EntryId::default(),
@@ -203,7 +203,7 @@ fn a_store_ahead_of_its_log_is_refused() {
 /// The commit index on disk can lag behind the applied index, because a write that changes only the commit index is not
 /// fsynced. raft-rs would panic if it were started in that state.
 #[test]
-fn a_store_ahead_of_the_synced_commit_index_counts_as_committed() {
+fn applied_index_ahead_of_the_synced_commit_index_counts_as_committed() {
     let entry = |index| Entry { term: 1, index, ..Entry::default() };
     let start = InitialState {
         hard_state: etched_wal::HardState { term: 1, vote: ID, commit: 1 },

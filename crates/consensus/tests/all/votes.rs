@@ -18,7 +18,7 @@ fn message(kind: MessageType, from: u64, term: u64) -> Message {
 }
 
 #[test]
-fn a_member_that_holds_its_campaign_back_votes_after_an_election_timeout_and_not_before() {
+fn member_with_a_deferred_campaign_grants_pre_votes_only_after_the_timeout() {
     // Try many seeds, so that some of them produce the shortest possible election timeout.
     for seed in 0..50 {
         for (ticks, votes) in [(ELECTION_TICKS - 1, 0), (ELECTION_TICKS, 1)] {

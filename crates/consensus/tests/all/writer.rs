@@ -37,7 +37,7 @@ fn syncs(writer: &mut Writer<SimDisk>) -> usize {
 }
 
 #[test]
-fn a_joined_append_replaces_the_entries_from_its_first_index_on() {
+fn merged_append_replaces_entries_from_its_first_index() {
     let mut joined = append(1, 1..=3, 0);
     joined.merge(append(2, 2..=2, 1)).unwrap();
     let entries: Vec<_> = joined.entries.iter().map(|entry| (entry.index, entry.term)).collect();
@@ -45,14 +45,14 @@ fn a_joined_append_replaces_the_entries_from_its_first_index_on() {
 }
 
 #[test]
-fn entries_after_a_snapshot_may_be_committed_with_it() {
+fn entries_after_a_snapshot_can_be_committed_in_the_same_append() {
     let mut writer = writer(&SimDisk::new());
     writer.write(&Append { snapshot: Some(mark(9)), ..append(1, 10..=11, 11) }).unwrap();
     assert_eq!(writer.last_index(), 11);
 }
 
 #[test]
-fn a_commit_index_and_a_checkpoint_are_written_once() {
+fn repeated_commit_index_and_checkpoint_are_written_once() {
     let mut writer = writer(&SimDisk::new());
     writer.write(&append(1, 1..=3, 0)).unwrap();
     assert_eq!(syncs(&mut writer), 1);
@@ -65,7 +65,7 @@ fn a_commit_index_and_a_checkpoint_are_written_once() {
 }
 
 #[test]
-fn entries_stay_for_slow_followers_up_to_a_quarter_of_the_free_space() {
+fn segments_for_slow_followers_use_at_most_a_quarter_of_the_free_space() {
     // Each entry fills a segment and is followed by a checkpoint. Returns the number of segments that remain.
     let segments = |catch_up_entries: u64, free: Option<usize>| {
         let disk = SimDisk::new();
@@ -88,7 +88,7 @@ fn entries_stay_for_slow_followers_up_to_a_quarter_of_the_free_space() {
 }
 
 #[test]
-fn on_a_full_disk_the_writer_says_what_is_left_and_tries_again_after_a_removal() {
+fn full_disk_reports_remaining_bytes_and_retries_after_segment_removal() {
     let disk = SimDisk::new();
     let mut writer = writer(&disk);
     assert_eq!(writer.remaining_bytes_if_full(), None);

@@ -22,7 +22,7 @@ fn yaml(value: &[u8]) -> Option<(String, bool)> {
 }
 
 #[test]
-fn an_object_looks_as_in_kubectl() {
+fn object_renders_as_kubectl_yaml() {
     let mut seconds = vec![8];
     prost::encoding::encode_varint(1_764_662_400, &mut seconds);
     let time = part(8, seconds);
@@ -34,7 +34,7 @@ fn an_object_looks_as_in_kubectl() {
 }
 
 #[test]
-fn an_unknown_kind_has_numbers_for_names() {
+fn unknown_kind_uses_field_numbers_as_names() {
     let value = object(
         "example/v9",
         "New",
@@ -46,7 +46,7 @@ fn an_unknown_kind_has_numbers_for_names() {
 }
 
 #[test]
-fn damaged_and_deeply_nested_objects_are_no_objects() {
+fn truncated_and_deeply_nested_objects_are_rejected() {
     let value = object("v1", "ConfigMap", &part(1, part(1, "settings")));
     assert!(decode(&value).is_some());
     for end in 0..value.len() {
@@ -85,7 +85,7 @@ fn fuzzed_values_are_shown_in_each_format() {
 }
 
 #[test]
-fn durations_are_written_as_go_writes_them() {
+fn duration_format_matches_go() {
     for (nanos, text) in [
         (0, "0s"),
         (1_500, "1.5µs"),

@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_conf_state_is_written_as_etcd_writes_it() {
+    fn conf_state_json_matches_etcd() {
         let state = ConfState { voters: vec![1, 2], ..ConfState::default() };
         assert_eq!(conf_state_json(&state), r#"{"voters":[1,2],"auto_leave":false}"#);
         let state = ConfState { learners: vec![3], ..state };
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn every_table_is_a_bucket_and_records_are_the_one_more() {
+    fn tables_match_etcd_buckets_except_key_bucket() {
         let tables = etcd::BUCKETS.into_iter().filter(|name| *name != etcd::KEY);
         let mut names = Table::ALL.map(Table::name).to_vec();
         names.sort_unstable();

@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_v2_store_rows_that_differ_from_the_log_are_refused_only_before_3_6() {
+    fn member_rows_differing_from_wal_are_rejected_only_before_3_6() {
         let one_member = Ids(vec![(1, false)]);
         let two_members = Ids(vec![(1, false), (0x2f, true)]);
         assert!(compare_members(&state_of("3.5", &one_member.0), &one_member).is_ok());
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_must_be_one_of_its_cluster() {
+    fn member_must_be_in_its_cluster_membership() {
         let is_member = |members: &[(u64, bool)]| check_is_member(1, &Ids(members.to_vec()));
         for with_member in [&[(1, false)][..], &[(1, true), (2, false)]] {
             assert!(is_member(with_member).is_ok(), "{with_member:?}");
@@ -486,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_counted_from_the_mark_on_without_the_changes_that_were_refused() {
+    fn membership_replay_from_snapshot_skips_rejected_conf_changes() {
         use etched_consensus::{ConfChange, ConfChangeKind};
         let conf_state = ConfState { voters: vec![1], learners: vec![2], ..ConfState::default() };
         let mark = SnapshotMark { index: 5, term: 1, conf_state: Some(conf_state) };
@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snap_file_whose_checksum_does_not_fit_has_no_members() {
+    fn snap_file_with_bad_checksum_yields_no_members() {
         let disk = SimDisk::new();
         let paths = Paths::below("/data".as_ref(), None);
         let directory = paths.store.parent().expect("the store's path has a parent directory");

@@ -60,7 +60,7 @@ fn offered(directory: &Path, words: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn bash_is_offered_what_can_come() {
+fn bash_completion_offers_commands_flags_and_values() {
     let (_kept, directory) = directory("bash");
     let offered = |words: &[&str]| offered(&directory, words).join(" ");
     assert_eq!(
@@ -103,8 +103,8 @@ fn typed(directory: &Path, shell: &str, keys: &str) -> String {
 const ECHO: &str = "etchedutl() { printf 'called:%s;' \"$@\"; }\n";
 
 #[test]
-fn a_tab_in_bash_completes() {
-    let Some(_) = program("script", "a_tab_in_bash_completes") else { return };
+fn tab_completion_works_in_interactive_bash() {
+    let Some(_) = program("script", "tab_completion_works_in_interactive_bash") else { return };
     let (_kept, directory) = directory("bash");
     let keys = format!(
         "source ./script\n{ECHO}etchedutl sna\tsta\tsnap\t\netchedutl def\t--da\tda\t\nexit\n"
@@ -115,9 +115,9 @@ fn a_tab_in_bash_completes() {
 }
 
 #[test]
-fn a_tab_in_zsh_completes() {
-    let Some(_) = program("script", "a_tab_in_zsh_completes") else { return };
-    let Some(zsh) = program("zsh", "a_tab_in_zsh_completes") else { return };
+fn tab_completion_works_in_interactive_zsh() {
+    let Some(_) = program("script", "tab_completion_works_in_interactive_zsh") else { return };
+    let Some(zsh) = program("zsh", "tab_completion_works_in_interactive_zsh") else { return };
     let (_kept, directory) = directory("zsh");
     assert_eq!(text(&run(&directory, &zsh, &["-n", "script"])), "");
     let keys = format!(
@@ -130,8 +130,8 @@ fn a_tab_in_zsh_completes() {
 }
 
 #[test]
-fn fish_is_offered_what_can_come() {
-    let Some(fish) = program("fish", "fish_is_offered_what_can_come") else { return };
+fn fish_completion_offers_commands_and_values() {
+    let Some(fish) = program("fish", "fish_completion_offers_commands_and_values") else { return };
     let (_kept, directory) = directory("fish");
     let offered = |line: &str| {
         let program = format!("source ./script; complete -C '{line}'");
@@ -147,7 +147,7 @@ fn fish_is_offered_what_can_come() {
 }
 
 #[test]
-fn powershell_has_every_place_in_balanced_brackets() {
+fn powershell_script_covers_subcommands_and_has_balanced_brackets() {
     let script = script("powershell");
     for (open, close) in [('{', '}'), ('(', ')')] {
         assert_eq!(script.matches(open).count(), script.matches(close).count());

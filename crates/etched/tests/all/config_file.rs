@@ -18,7 +18,7 @@ fn refused(text: &str) -> String {
 }
 
 #[test]
-fn the_keys_of_etcd_are_understood() {
+fn etcd_config_keys_are_parsed() {
     let settings = try_settings(
         "\
 name: s1
@@ -64,14 +64,14 @@ initial-cluster-token: token
 }
 
 #[test]
-fn json_null_and_empty_files_are_files() {
+fn json_null_values_and_empty_files_are_accepted() {
     assert_eq!(try_settings(r#"{"name": "j", "data-dir": null}"#).unwrap().config.name, "j");
     assert_eq!(try_settings("").unwrap().config.name, "default");
     assert_eq!(try_settings("# nothing\n").unwrap().config.name, "default");
 }
 
 #[test]
-fn empty_texts_leave_lists_and_choices_at_their_default() {
+fn empty_strings_keep_list_and_choice_defaults() {
     let settings = try_settings(
         "listen-client-urls: ''\ncors: ''\nhost-whitelist: ''\ninitial-cluster-state: ''\n",
     )
@@ -81,7 +81,7 @@ fn empty_texts_leave_lists_and_choices_at_their_default() {
 }
 
 #[test]
-fn values_of_the_wrong_kind_are_refused_with_what_would_be_right() {
+fn wrong_value_types_are_rejected_with_the_expected_type() {
     for (text, words) in [
         (
             "watch-progress-notify-interval: 10m",
@@ -124,14 +124,14 @@ fn values_of_the_wrong_kind_are_refused_with_what_would_be_right() {
 }
 
 #[test]
-fn what_is_no_map_is_no_config_file() {
+fn non_map_invalid_or_missing_config_file_is_rejected() {
     assert!(refused("- a\n").contains("a list instead of settings"));
     assert!(refused("a: [\n").contains("is not YAML"));
     assert!(matches!(load("no/such/file"), Err(ConfigFileError::Read { .. })));
 }
 
 #[test]
-fn no_text_makes_the_reader_panic() {
+fn malformed_yaml_does_not_panic() {
     for text in
         ["\u{0}", "&a *a", "? - a\n: b", "a: *b", "!!binary x", "%YAML 9.9\n---\n", "{", "\t"]
     {
@@ -141,7 +141,7 @@ fn no_text_makes_the_reader_panic() {
 }
 
 #[test]
-fn the_audit_log_has_keys_in_the_file() {
+fn audit_log_settings_are_read_from_the_config_file() {
     let text = "audit-log-outputs: [stdout]\naudit-log-exclude-prefixes: ['/a,b', /c]\n";
     let values = read(text).unwrap();
     let audit = logging(&values).unwrap().audit.unwrap();

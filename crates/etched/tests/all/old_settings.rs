@@ -23,7 +23,7 @@ fn with_file(text: &str) -> Option<Settings> {
 }
 
 #[test]
-fn an_old_flag_variable_or_key_has_the_effect_of_its_successor() {
+fn deprecated_flag_variable_or_key_acts_like_its_replacement() {
     let nothing = "--name=default";
     for (name, value, in_file, now) in [
         ("experimental-corrupt-check-time", "2s", "2000000000", "--corrupt-check-time=2s"),
@@ -51,7 +51,7 @@ fn an_old_flag_variable_or_key_has_the_effect_of_its_successor() {
 }
 
 #[test]
-fn an_old_variable_or_key_that_would_prevent_the_start_has_no_effect() {
+fn invalid_deprecated_variable_or_key_is_ignored() {
     for (name, value, other) in [
         ("debug", "often", "name=default"),
         ("experimental-corrupt-check-time", "soon", "name=default"),
@@ -72,7 +72,7 @@ fn an_old_variable_or_key_that_would_prevent_the_start_has_no_effect() {
 }
 
 #[test]
-fn old_variables_that_need_each_other_take_effect_together() {
+fn interdependent_deprecated_variables_take_effect_together() {
     let both = [
         ("ETCD_EXPERIMENTAL_ENABLE_LEASE_CHECKPOINT_PERSIST", "true"),
         ("ETCD_EXPERIMENTAL_ENABLE_LEASE_CHECKPOINT", "true"),
@@ -82,7 +82,7 @@ fn old_variables_that_need_each_other_take_effect_together() {
 }
 
 #[test]
-fn a_hold_that_a_config_file_would_cancel_is_refused() {
+fn hold_cluster_version_flag_is_rejected_if_the_config_file_omits_it() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let flags =
         ["--feature-gates=HoldClusterVersion=true", "--config-file", file.path().to_str().unwrap()];
@@ -92,14 +92,14 @@ fn a_hold_that_a_config_file_would_cancel_is_refused() {
 }
 
 #[test]
-fn a_setting_of_today_wins_over_the_old_one() {
+fn current_setting_overrides_the_deprecated_one() {
     let now = ["--corrupt-check-time=1s", "--feature-gates=InitialCorruptCheck=false"];
     let old = ["--experimental-initial-corrupt-check", "--experimental-corrupt-check-time", "2s"];
     assert_eq!(start(&[&now[..], &old].concat(), &[]).unwrap(), start(&now, &[]).unwrap());
 }
 
 #[test]
-fn the_v2_api_is_refused_unless_the_member_has_run_without_it() {
+fn v2_flags_are_rejected_but_a_restart_ignores_discovery_and_proxy_variables() {
     let directory = tempfile::tempdir().unwrap();
     let dir = format!("--data-dir={}", directory.path().display());
     let snap = directory.path().join("member/snap");
@@ -118,7 +118,7 @@ fn the_v2_api_is_refused_unless_the_member_has_run_without_it() {
 }
 
 #[test]
-fn spaces_in_a_list_and_a_byte_order_mark_are_no_part_of_a_value() {
+fn list_whitespace_and_byte_order_marks_are_stripped() {
     let audit = |outputs, prefixes| {
         start(&["--audit-log-outputs", outputs, "--audit-log-exclude-prefixes", prefixes], &[])
             .unwrap()
@@ -136,7 +136,7 @@ fn spaces_in_a_list_and_a_byte_order_mark_are_no_part_of_a_value() {
 }
 
 #[test]
-fn the_log_settings_of_etcd_3_4_count_only_as_flags() {
+fn etcd_3_4_log_settings_apply_only_as_flags() {
     let usual = Some(start(&[], &[]).unwrap());
     for (flag, variable, key, now) in [
         ("--debug", ("ETCD_DEBUG", "true"), "debug: true", "--log-level=debug"),
@@ -154,7 +154,7 @@ fn the_log_settings_of_etcd_3_4_count_only_as_flags() {
 }
 
 #[test]
-fn a_new_member_ignores_v2_variables_that_no_etcd_would_use() {
+fn new_member_ignores_v2_variables_that_etcd_would_not_use() {
     let members = "--initial-cluster=default=http://localhost:2380";
     let discovery = ("ETCD_DISCOVERY", "x");
     for variable in [discovery, ("ETCD_PROXY", "http://localhost:3128")] {

@@ -25,7 +25,7 @@ fn settings(arguments: &[&str]) -> Settings {
 }
 
 #[test]
-fn without_flags_everything_is_as_in_etcd() {
+fn defaults_match_etcd() {
     let Settings { config, urls, initial_cluster, logging, .. } = settings(&[]);
     assert_eq!(config.name, "default");
     assert_eq!(config.data_dir, PathBuf::from("default.etcd"));
@@ -53,7 +53,7 @@ fn without_flags_everything_is_as_in_etcd() {
 }
 
 #[test]
-fn the_name_alone_moves_data_dir_and_cluster() {
+fn name_sets_the_default_data_dir_and_initial_cluster() {
     let settings = settings(&["--name=a", "--initial-advertise-peer-urls=http://h:2,http://h:1"]);
     assert_eq!(settings.config.data_dir, PathBuf::from("a.etcd"));
     assert_eq!(settings.initial_cluster, "a=http://h:1,a=http://h:2");
@@ -61,7 +61,7 @@ fn the_name_alone_moves_data_dir_and_cluster() {
 }
 
 #[test]
-fn zero_and_negative_values_mean_what_they_mean_to_etcd() {
+fn zero_and_negative_values_are_interpreted_as_in_etcd() {
     let quota =
         |value: &str| settings(&[&format!("--quota-backend-bytes={value}")]).config.quota_bytes;
     assert_eq!((quota("0"), quota("-1"), quota("0x10")), (Some(2 << 30), None, Some(16)));
@@ -83,7 +83,7 @@ fn zero_and_negative_values_mean_what_they_mean_to_etcd() {
 }
 
 #[test]
-fn retention_is_hours_a_span_or_revisions() {
+fn compaction_retention_accepts_hours_durations_or_revisions() {
     let compaction = |mode: &str, retention: &str| {
         let mode = format!("--auto-compaction-mode={mode}");
         let retention = format!("--auto-compaction-retention={retention}");
@@ -98,14 +98,14 @@ fn retention_is_hours_a_span_or_revisions() {
 }
 
 #[test]
-fn an_empty_list_of_urls_leaves_what_is_there() {
+fn empty_url_list_keeps_the_default() {
     let settings = settings(&["--listen-client-urls=", "--advertise-client-urls=http://a:1"]);
     assert_eq!(join(&settings.urls.listen_client), "http://localhost:2379");
     assert_eq!(join(&settings.urls.advertise_client), "http://a:1");
 }
 
 #[test]
-fn names_are_any_name_or_only_those_given() {
+fn host_whitelist_and_cors_are_unrestricted_unless_listed() {
     let security = |arguments: &[&str]| settings(arguments).config;
     assert_eq!(security(&["--host-whitelist="]).host_whitelist, None);
     let only = security(&["--host-whitelist=a,b", "--cors=http://a:1"]);
@@ -114,7 +114,7 @@ fn names_are_any_name_or_only_those_given() {
 }
 
 #[test]
-fn what_has_no_effect_is_accepted() {
+fn no_op_flags_are_accepted() {
     let given = settings(&[
         "--snapshot-count=5",
         "--max-wals=0",
@@ -130,7 +130,7 @@ fn what_has_no_effect_is_accepted() {
 }
 
 #[test]
-fn a_setting_at_its_default_is_never_refused() {
+fn every_flag_accepts_its_default_value() {
     let at_default: Vec<String> = flags::all()
         .filter(|flag| flag.group != flags::Group::General && !flag.default.is_empty())
         .map(|flag| format!("--{}={}", flag.name, flag.default))
@@ -141,7 +141,7 @@ fn a_setting_at_its_default_is_never_refused() {
 }
 
 #[test]
-fn logs_go_where_they_are_sent() {
+fn log_outputs_level_and_format_are_parsed() {
     let logging = |arguments: &[&str]| settings(arguments).logging;
     let outputs = logging(&["--log-outputs=b.log,stdout,b.log,stderr"]).outputs;
     assert_eq!(outputs, [Output::Stderr, Output::Stdout, Output::File("b.log".into())]);
@@ -151,7 +151,7 @@ fn logs_go_where_they_are_sent() {
 }
 
 #[test]
-fn an_initial_cluster_is_checked_in_the_words_of_etcd() {
+fn invalid_initial_cluster_is_rejected_with_etcd_messages() {
     let refused = |arguments: &[&str]| {
         initial_cluster(&settings(arguments)).expect_err("no cluster").to_string()
     };
@@ -193,7 +193,7 @@ fn an_initial_cluster_is_checked_in_the_words_of_etcd() {
 }
 
 #[test]
-fn the_banner_says_where_to_connect_and_where_data_lies() {
+fn banner_shows_the_client_url_and_data_dir() {
     let plain = etched::banner::text(&settings(&[]));
     assert!(plain.contains("http://localhost:2379"));
     assert!(

@@ -11,7 +11,7 @@ fn stderr(arguments: &[&str], variables: &[(&str, &str)]) -> String {
 }
 
 #[test]
-fn a_hint_follows_the_line_of_etcd() {
+fn flag_errors_are_followed_by_a_hint() {
     for (argument, lines) in [
         ("--data-dri=x", "flag provided but not defined: -data-dri\ndid you mean --data-dir?\n"),
         ("--quota-backend-bytes=8GB", "parse error\nwrite bytes without a unit: 8589934592\n"),
@@ -29,7 +29,7 @@ fn a_hint_follows_the_line_of_etcd() {
 }
 
 #[test]
-fn the_help_names_the_other_commands() {
+fn help_lists_the_other_commands() {
     let said = stderr(&["--help"], &[]);
     for command in
         ["etched gateway", "etched grpc-proxy", "etched completion", "etched man", "etchedutl"]
@@ -48,7 +48,7 @@ fn log_with(config: &str) -> String {
 }
 
 #[test]
-fn a_key_in_the_wrong_section_of_a_config_file_is_told_its_right_one() {
+fn misplaced_config_key_gets_a_hint_with_the_right_section() {
     for (config, hint) in [
         ("cert-file: x", "write cert-file in the section client-transport-security"),
         ("peer-key-file: x", "write key-file in the section peer-transport-security"),
@@ -69,7 +69,7 @@ fn a_key_in_the_wrong_section_of_a_config_file_is_told_its_right_one() {
 }
 
 #[test]
-fn each_key_of_the_sample_has_an_effect() {
+fn sample_config_has_no_unknown_or_ignored_keys() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/etched.yaml");
     let sample = std::fs::read_to_string(path).unwrap();
     // A real comment has exactly one space after the `#`.

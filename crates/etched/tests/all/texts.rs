@@ -44,7 +44,7 @@ fn bash_completes_flags_commands_and_values() {
 }
 
 #[test]
-fn an_unknown_shell_is_an_argument_that_cannot_be_read() {
+fn completion_for_an_unknown_shell_is_a_usage_error() {
     let output =
         Command::new(PROGRAM).args(["completion", "tcsh"]).output().expect("the binary runs");
     assert_eq!(output.status.code(), Some(2));
@@ -55,7 +55,7 @@ fn an_unknown_shell_is_an_argument_that_cannot_be_read() {
 }
 
 #[test]
-fn the_manual_page_is_one_for_man() {
+fn man_command_prints_a_roff_page() {
     let page = printed(&["man"]);
     assert!(page.starts_with(".TH ETCHED 1 "), "{page}");
     assert!(page.contains("\n.SH \"EXIT STATUS\"\n"));

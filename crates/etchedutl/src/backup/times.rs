@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_is_read_with_and_without_its_date_and_zone() {
+    fn time_is_parsed_with_optional_date_and_zone() {
         for (text, expected, is_fixed) in [
             ("2026-12-24T10:42:00Z", "2026-12-24T10:42:00Z", true),
             ("20261224T104200Z", "2026-12-24T10:42:00Z", true),
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn no_part_of_a_time_is_ignored() {
+    fn malformed_or_ambiguous_times_are_rejected() {
         for invalid in [
             "",
             "5m",

@@ -21,7 +21,7 @@ fn contents(path: &Path) -> BTreeMap<PathBuf, String> {
 }
 
 #[test]
-fn keys_stay_and_are_secret_and_those_of_the_cas_are_in_no_other_file() {
+fn private_keys_are_stable_and_secret_and_ca_keys_are_never_copied() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     run(path, "init a=192.0.2.1 b=B.example,[2001:db8::2]").unwrap();
@@ -55,7 +55,7 @@ fn keys_stay_and_are_secret_and_those_of_the_cas_are_in_no_other_file() {
 }
 
 #[test]
-fn a_new_token_lets_replaced_members_bootstrap_even_if_the_password_was_deleted() {
+fn new_token_enables_bootstrap_and_recreates_missing_root_password() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     for line in ["init a=192.0.2.1", "init --finish", "add-member b=192.0.2.2", "remove a"] {
@@ -74,7 +74,7 @@ fn a_new_token_lets_replaced_members_bootstrap_even_if_the_password_was_deleted(
 }
 
 #[test]
-fn the_state_is_existing_from_the_end_of_init_until_a_new_token() {
+fn cluster_state_is_existing_from_init_finish_until_new_token() {
     let directory = tempfile::tempdir().unwrap();
     for (line, state) in [
         ("init a=192.0.2.1 b=192.0.2.2", "new"),
@@ -93,7 +93,7 @@ fn the_state_is_existing_from_the_end_of_init_until_a_new_token() {
 }
 
 #[test]
-fn a_mistake_is_named_and_changes_no_file() {
+fn invalid_command_reports_error_and_changes_no_files() {
     let directory = tempfile::tempdir().unwrap();
     run(directory.path(), "init a=192.0.2.1").unwrap();
     std::fs::remove_file(directory.path().join("ca/client-1.key")).unwrap();
@@ -126,7 +126,7 @@ fn a_mistake_is_named_and_changes_no_file() {
 }
 
 #[test]
-fn the_list_begins_with_the_next_expiry_and_no_certificate_outlasts_its_ca() {
+fn list_sorts_by_expiry_and_no_certificate_outlasts_its_ca() {
     let directory = tempfile::tempdir().unwrap();
     run(directory.path(), "init a=192.0.2.1 --days 10").unwrap();
     run(directory.path(), "renew a --days 9000").unwrap();
@@ -138,7 +138,7 @@ fn the_list_begins_with_the_next_expiry_and_no_certificate_outlasts_its_ca() {
 }
 
 #[test]
-fn a_plan_of_format_1_is_read_and_a_later_one_is_refused() {
+fn plan_format_1_is_read_and_newer_format_is_rejected() {
     const PLAN: &str = r#"{"format":1,"token":"t","client_port":1,"peer_port":2,"days":3,"signing_ca":1,
         "other_ca":null,"members":[{"name":"b","hosts":["b"],"joins":true}],"clients":[{"name":"c","is_user":true}]}"#;
     let directory = tempfile::tempdir().unwrap();
@@ -151,7 +151,7 @@ fn a_plan_of_format_1_is_read_and_a_later_one_is_refused() {
 }
 
 #[test]
-fn the_days_for_one_name_are_not_those_of_later_renewals() {
+fn days_flag_for_one_name_does_not_affect_later_renewals() {
     let directory = tempfile::tempdir().unwrap();
     for line in ["init a=192.0.2.1", "renew root --days 2", "renew"] {
         run(directory.path(), line).unwrap();
@@ -162,7 +162,7 @@ fn the_days_for_one_name_are_not_those_of_later_renewals() {
 }
 
 #[test]
-fn a_key_that_had_to_be_made_again_is_named() {
+fn regenerated_missing_key_is_reported() {
     let directory = tempfile::tempdir().unwrap();
     run(directory.path(), "init a=192.0.2.1").unwrap();
     for line in ["renew", "add-client web"] {
@@ -173,7 +173,7 @@ fn a_key_that_had_to_be_made_again_is_named() {
 }
 
 #[test]
-fn a_repeated_step_of_a_change_of_the_cas_changes_no_file() {
+fn change_ca_steps_are_idempotent() {
     let directory = tempfile::tempdir().unwrap();
     run(directory.path(), "init a=192.0.2.1").unwrap();
     for line in ["change-ca trust", "change-ca sign", "change-ca finish"] {
@@ -185,7 +185,7 @@ fn a_repeated_step_of_a_change_of_the_cas_changes_no_file() {
 }
 
 #[test]
-fn only_an_even_number_of_members_causes_a_warning() {
+fn init_warns_only_for_even_member_count() {
     let members = ["a=a", "b=b", "c=c", "d=d"];
     for (count, expects_warning) in [(1, false), (2, true), (3, false), (4, true)] {
         let directory = tempfile::tempdir().unwrap();

@@ -366,13 +366,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_of_a_take_over_goes_by_the_bytes() {
+    fn take_over_time_estimate_scales_with_size() {
         assert_eq!(estimated_conversion_time(20_480).as_millis(), 100);
         assert_eq!(estimated_conversion_time(10_000_000_000).as_secs(), 100);
     }
 
     #[test]
-    fn too_little_space_is_said() {
+    fn low_disk_space_produces_warning() {
         assert_eq!(low_space_warning(1 << 30, 2 << 30), "");
         assert!(
             low_space_warning(1 << 30, 1 << 30)

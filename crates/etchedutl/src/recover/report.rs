@@ -386,7 +386,7 @@ mod tests {
     use super::NewCluster;
 
     #[test]
-    fn a_recovery_says_how_to_keep_the_old_members_away() {
+    fn recovery_report_advises_disabling_old_members() {
         let text = NewCluster { data_dir: "new".into(), members: 1, revision: 1, bump: 0 }.text();
         assert!(text.contains("systemctl disable --now etched"), "{text}");
         assert!(text.lines().last().unwrap().starts_with("made new "), "{text}");

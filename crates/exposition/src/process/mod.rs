@@ -152,13 +152,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_counted_in_bytes_whatever_the_size_of_a_page() {
+    fn resident_memory_is_converted_to_bytes() {
         assert_eq!(resident_bytes("VmHWM:\t  128 kB\nVmRSS:\t  64 kB\n"), 65536.0);
         assert_eq!(resident_bytes(""), 0.0);
     }
 
     #[test]
-    fn this_process_has_memory_files_and_a_start() {
+    fn process_reports_memory_open_files_and_start_time() {
         let values = Process::observe();
         assert!(values.resident > 100_000.0);
         assert!(values.open_fds >= 1.0 && values.max_fds >= values.open_fds);

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_values_without_proc_are_those_that_linux_has_there() {
+    fn portable_values_match_those_from_proc() {
         let before = Process::observe();
         let values = observe();
         let after = Process::observe();

@@ -40,7 +40,7 @@ fn with_leases(count: i64, ttl: i64) -> Lessor {
 }
 
 #[test]
-fn the_smallest_ttl_is_one_and_a_half_election_timeouts_rounded_up() {
+fn min_ttl_is_one_and_a_half_election_timeouts_rounded_up() {
     let min_ttl_for = |heartbeat, election| {
         min_ttl(Duration::from_millis(heartbeat), Duration::from_millis(election))
     };
@@ -65,7 +65,7 @@ fn small_zero_and_negative_ttls_are_raised_to_the_minimum() {
 }
 
 #[test]
-fn the_largest_ttl_is_granted_and_one_more_is_refused() {
+fn max_ttl_is_granted_and_larger_ttl_is_rejected() {
     let mut lessor = leader(OPTIONS);
     assert_eq!(lessor.grant(1, TTL_MAX + 1, START), Err(Error::TtlTooLarge));
     assert_eq!(lessor.grant(1, TTL_MAX, START).unwrap().ttl, TTL_MAX);
@@ -73,7 +73,7 @@ fn the_largest_ttl_is_granted_and_one_more_is_refused() {
 }
 
 #[test]
-fn an_id_is_given_once() {
+fn duplicate_lease_id_is_rejected() {
     let mut lessor = follower();
     lessor.grant(7, 10, START).unwrap();
     assert_eq!(lessor.grant(7, 20, START), Err(Error::LeaseExists));
@@ -81,7 +81,7 @@ fn an_id_is_given_once() {
 }
 
 #[test]
-fn id_zero_is_never_a_lease() {
+fn lease_id_zero_is_rejected() {
     let mut lessor = leader(OPTIONS);
     assert_eq!(lessor.grant(NO_LEASE, 10, START), Err(Error::LeaseNotFound));
     assert_eq!(lessor.revoke(NO_LEASE), Err(Error::LeaseNotFound));
@@ -89,7 +89,7 @@ fn id_zero_is_never_a_lease() {
 }
 
 #[test]
-fn errors_are_told_in_the_order_etcd_checks() {
+fn grant_error_precedence_matches_etcd() {
     let mut lessor = follower();
     lessor.grant(7, 10, START).unwrap();
     assert_eq!(lessor.grant(NO_LEASE, TTL_MAX + 1, START), Err(Error::LeaseNotFound));
@@ -97,7 +97,7 @@ fn errors_are_told_in_the_order_etcd_checks() {
 }
 
 #[test]
-fn a_grant_is_stored_as_etcd_stores_it() {
+fn lease_row_encoding_matches_etcd() {
     let mut lessor = follower();
     let row = lessor.grant(-2, 1, START).unwrap().row;
     assert_eq!(row.key.as_ref(), [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xfe]);
@@ -108,7 +108,7 @@ fn a_grant_is_stored_as_etcd_stores_it() {
 }
 
 #[test]
-fn revoke_gives_the_keys_in_byte_order_and_deletes_the_row() {
+fn revoke_returns_sorted_keys_and_deletes_row() {
     let mut lessor = follower();
     lessor.grant(7, 10, START).unwrap();
     for name in ["b", "a\u{0}", "a", "\u{ff}", "B"] {
@@ -124,7 +124,7 @@ fn revoke_gives_the_keys_in_byte_order_and_deletes_the_row() {
 }
 
 #[test]
-fn a_key_hangs_on_the_lease_it_was_attached_to_last() {
+fn reattaching_key_moves_it_to_new_lease() {
     let mut lessor = follower();
     lessor.grant(1, 10, START).unwrap();
     lessor.grant(2, 10, START).unwrap();
@@ -136,7 +136,7 @@ fn a_key_hangs_on_the_lease_it_was_attached_to_last() {
 }
 
 #[test]
-fn the_keys_of_a_lease_can_be_looked_at_one_by_one() {
+fn keys_of_iterates_attached_keys() {
     let mut lessor = with_leases(2, 60);
     for (name, id) in [("b", 1), ("a", 1), ("c", 2), ("d", 1)] {
         lessor.attach(&key(name), id).expect("a lease");
@@ -149,7 +149,7 @@ fn the_keys_of_a_lease_can_be_looked_at_one_by_one() {
 }
 
 #[test]
-fn the_keys_of_a_lease_can_be_looked_at_in_parts_while_they_change() {
+fn keys_after_resumes_iteration_while_keys_change() {
     let mut lessor = with_leases(2, 60);
     for name in ["a", "b", "c", "d", "e"] {
         lessor.attach(&key(name), 1).expect("a lease");
@@ -170,7 +170,7 @@ fn the_keys_of_a_lease_can_be_looked_at_in_parts_while_they_change() {
 }
 
 #[test]
-fn attaching_twice_counts_once() {
+fn attach_is_idempotent() {
     let mut lessor = follower();
     lessor.grant(1, 10, START).unwrap();
     lessor.attach(&key("k"), 1).unwrap();
@@ -180,7 +180,7 @@ fn attaching_twice_counts_once() {
 }
 
 #[test]
-fn attaching_to_an_unknown_lease_leaves_the_key_where_it_was() {
+fn attach_to_unknown_lease_keeps_current_lease() {
     let mut lessor = follower();
     lessor.grant(1, 10, START).unwrap();
     lessor.attach(&key("k"), 1).unwrap();
@@ -202,7 +202,7 @@ fn detach_touches_only_the_named_lease() {
 }
 
 #[test]
-fn an_attached_key_shares_the_bytes_it_was_given() {
+fn attach_does_not_copy_key_bytes() {
     let mut lessor = follower();
     lessor.grant(1, 10, START).unwrap();
     let original_key = Bytes::from(b"some key".to_vec());
@@ -236,7 +236,7 @@ fn time_to_live_shows_keys_only_when_asked() {
 }
 
 #[test]
-fn only_the_leader_knows_what_remains() {
+fn follower_reports_no_remaining_ttl() {
     let mut lessor = follower();
     lessor.grant(1, 60, START).unwrap();
     let seen = lessor.time_to_live(1, START, false).unwrap();
@@ -244,7 +244,7 @@ fn only_the_leader_knows_what_remains() {
 }
 
 #[test]
-fn a_renewed_lease_gets_its_whole_ttl_again() {
+fn renew_resets_full_ttl() {
     let mut lessor = leader(OPTIONS);
     lessor.grant(1, 10, START).unwrap();
     let renewed = lessor.renew(1, START + secs(9)).unwrap();
@@ -254,7 +254,7 @@ fn a_renewed_lease_gets_its_whole_ttl_again() {
 }
 
 #[test]
-fn renewing_tells_why_it_cannot() {
+fn renew_distinguishes_not_primary_not_found_and_expired() {
     let mut lessor = follower();
     lessor.grant(1, 10, START).unwrap();
     assert_eq!(lessor.renew(1, START), Err(RenewError::NotPrimary));
@@ -266,7 +266,7 @@ fn renewing_tells_why_it_cannot() {
 }
 
 #[test]
-fn a_lease_expires_exactly_when_its_ttl_is_over() {
+fn lease_expires_exactly_at_ttl() {
     let mut lessor = leader(OPTIONS);
     lessor.grant(1, 10, START).unwrap();
     assert_eq!(lessor.next_due(), Some(START + secs(10)));
@@ -275,7 +275,7 @@ fn a_lease_expires_exactly_when_its_ttl_is_over() {
 }
 
 #[test]
-fn expiry_alone_changes_nothing() {
+fn expiry_does_not_revoke_lease() {
     let mut lessor = leader(OPTIONS);
     lessor.grant(1, 10, START).unwrap();
     lessor.attach(&key("k"), 1).unwrap();
@@ -286,7 +286,7 @@ fn expiry_alone_changes_nothing() {
 }
 
 #[test]
-fn an_expired_lease_is_offered_once_and_again_when_its_revoke_got_lost() {
+fn expired_lease_is_returned_again_only_after_retry_interval() {
     let mut lessor = leader(OPTIONS);
     lessor.grant(1, 10, START).unwrap();
     let offered = START + secs(10);
@@ -301,7 +301,7 @@ fn an_expired_lease_is_offered_once_and_again_when_its_revoke_got_lost() {
 }
 
 #[test]
-fn a_pass_offers_at_most_what_was_asked_for_and_the_earliest_first() {
+fn expired_respects_limit_and_returns_earliest_first() {
     let mut lessor = leader(OPTIONS);
     for (id, ttl) in [(1, 30), (2, 10), (3, 20)] {
         lessor.grant(id, ttl, START).unwrap();
@@ -311,7 +311,7 @@ fn a_pass_offers_at_most_what_was_asked_for_and_the_earliest_first() {
 }
 
 #[test]
-fn a_pass_over_late_leases_has_a_limit_of_keys_too() {
+fn expiry_pass_limits_key_count_even_for_overdue_leases() {
     let mut lessor = with_leases(3, 10);
     for number in 0..24_000 {
         lessor.attach(&number.to_string().into(), 1 + number % 3).unwrap();
@@ -322,7 +322,7 @@ fn a_pass_over_late_leases_has_a_limit_of_keys_too() {
 }
 
 #[test]
-fn leases_with_many_keys_expire_in_small_passes_until_they_are_a_second_late() {
+fn leases_with_many_keys_expire_in_small_passes_until_one_second_overdue() {
     let mut lessor = with_leases(7, 10);
     for number in 0..3500 {
         lessor.attach(&number.to_string().into(), 1 + number % 7).unwrap();
@@ -335,7 +335,7 @@ fn leases_with_many_keys_expire_in_small_passes_until_they_are_a_second_late() {
 }
 
 #[test]
-fn a_hundred_thousand_leases_expire_within_two_seconds_of_full_passes() {
+fn hundred_thousand_leases_expire_within_two_seconds() {
     let mut lessor = with_leases(100_000, 10);
     let mut seen = 0;
     let mut passes = 0;
@@ -355,7 +355,7 @@ fn a_hundred_thousand_leases_expire_within_two_seconds_of_full_passes() {
 }
 
 #[test]
-fn a_follower_offers_nothing() {
+fn follower_expires_no_leases() {
     let mut lessor = follower();
     lessor.grant(1, 10, START).unwrap();
     assert!(lessor.expired(START + secs(100), 10).is_empty());
@@ -363,7 +363,7 @@ fn a_follower_offers_nothing() {
 }
 
 #[test]
-fn a_demoted_leader_offers_nothing() {
+fn demoted_leader_expires_no_leases() {
     let mut lessor = with_leases(3, 10);
     lessor.demote();
     assert!(!lessor.is_primary());
@@ -374,7 +374,7 @@ fn a_demoted_leader_offers_nothing() {
 }
 
 #[test]
-fn a_new_leader_gives_every_lease_its_whole_ttl_and_the_extension() {
+fn promotion_resets_leases_to_full_ttl_plus_extension() {
     let mut lessor = with_leases(1, 30);
     lessor.demote();
     let elected = START + secs(25);
@@ -385,7 +385,7 @@ fn a_new_leader_gives_every_lease_its_whole_ttl_and_the_extension() {
 }
 
 #[test]
-fn promotion_spreads_a_pile_of_leases_below_the_revoke_rate() {
+fn promotion_spreads_expiries_below_revoke_rate() {
     let mut lessor = with_leases(3000, 10);
     lessor.demote();
     lessor.promote(START, Duration::ZERO);
@@ -421,7 +421,7 @@ fn leases_are_listed_by_expiry() {
 }
 
 #[test]
-fn a_restart_restores_the_leases_but_not_their_age() {
+fn restart_restores_leases_with_full_ttl() {
     let mut before = leader(OPTIONS);
     let rows: Vec<_> = [(1, 100), (-7, 50)]
         .map(|(id, ttl)| before.grant(id, ttl, START).unwrap().row)
@@ -435,7 +435,7 @@ fn a_restart_restores_the_leases_but_not_their_age() {
 }
 
 #[test]
-fn a_restored_ttl_below_the_minimum_is_raised() {
+fn restored_ttl_is_raised_to_minimum() {
     let row = follower().grant(1, 2, START).unwrap().row;
     let longer_min_ttl = Options { min_ttl: 8, checkpoints: None };
     let lessor = Lessor::restore(longer_min_ttl, [(row.key, row.value.unwrap())]).unwrap();
@@ -443,7 +443,7 @@ fn a_restored_ttl_below_the_minimum_is_raised() {
 }
 
 #[test]
-fn a_damaged_row_is_told_apart() {
+fn restore_rejects_corrupt_rows() {
     let restore = |key: &[u8], value: &[u8]| {
         Lessor::restore(OPTIONS, [(key.to_vec(), value.to_vec())]).map(|_| ()).unwrap_err()
     };
@@ -457,7 +457,7 @@ fn a_damaged_row_is_told_apart() {
 
 /// etcd issue 9888.
 #[test]
-fn a_checkpoint_counts_at_the_next_promotion() {
+fn checkpoint_takes_effect_on_next_promotion() {
     let mut lessor = leader(WITH_CHECKPOINTS);
     lessor.grant(1, 600, START).unwrap();
     assert!(lessor.checkpoint(1, 100, true, START).unwrap().value.is_some());
@@ -468,7 +468,7 @@ fn a_checkpoint_counts_at_the_next_promotion() {
 }
 
 #[test]
-fn a_checkpoint_survives_a_restart_when_it_was_persisted() {
+fn persisted_checkpoint_survives_restart() {
     let mut lessor = leader(WITH_CHECKPOINTS);
     lessor.grant(1, 600, START).unwrap();
     assert_eq!(lessor.checkpoint(1, 100, false, START), None);
@@ -481,7 +481,7 @@ fn a_checkpoint_survives_a_restart_when_it_was_persisted() {
 }
 
 #[test]
-fn renewing_asks_first_to_clear_a_checkpoint() {
+fn renew_requests_clearing_of_checkpoint() {
     let mut lessor = leader(WITH_CHECKPOINTS);
     lessor.grant(1, 600, START).unwrap();
     lessor.checkpoint(1, 100, true, START);
@@ -499,7 +499,7 @@ fn renewing_asks_first_to_clear_a_checkpoint() {
 }
 
 #[test]
-fn a_clear_that_was_ahead_of_a_checkpoint_does_not_hide_it() {
+fn earlier_clear_does_not_mask_in_flight_checkpoint() {
     let mut lessor = leader(WITH_CHECKPOINTS);
     lessor.grant(1, 1000, START).unwrap();
     let due = START + CHECKPOINT_INTERVAL;
@@ -524,7 +524,7 @@ fn a_clear_that_was_ahead_of_a_checkpoint_does_not_hide_it() {
 }
 
 #[test]
-fn a_checkpoint_under_way_is_cleared_too_or_it_would_shorten_a_renewal_that_was_answered() {
+fn renew_clears_in_flight_checkpoint() {
     let mut lessor = leader(WITH_CHECKPOINTS);
     lessor.grant(1, 1000, START).unwrap();
     let due = START + CHECKPOINT_INTERVAL;
@@ -540,7 +540,7 @@ fn a_checkpoint_under_way_is_cleared_too_or_it_would_shorten_a_renewal_that_was_
 }
 
 #[test]
-fn long_leases_come_up_for_a_checkpoint_every_five_minutes() {
+fn long_leases_are_checkpointed_every_five_minutes() {
     let mut lessor = leader(WITH_CHECKPOINTS);
     lessor.grant(1, 1000, START).unwrap();
     lessor.grant(2, 300, START).unwrap();
@@ -557,7 +557,7 @@ fn long_leases_come_up_for_a_checkpoint_every_five_minutes() {
 }
 
 #[test]
-fn a_skipped_checkpoint_needs_no_clearing_and_comes_again_after_the_interval() {
+fn skipped_checkpoint_needs_no_clear_and_is_retried_after_interval() {
     let mut lessor = leader(WITH_CHECKPOINTS);
     lessor.grant(1, 1000, START).unwrap();
     let due = START + CHECKPOINT_INTERVAL;
@@ -571,7 +571,7 @@ fn a_skipped_checkpoint_needs_no_clearing_and_comes_again_after_the_interval() {
 }
 
 #[test]
-fn a_lease_renewed_just_now_waits_for_its_next_checkpoint() {
+fn just_renewed_lease_skips_due_checkpoint() {
     let mut lessor = leader(WITH_CHECKPOINTS);
     lessor.grant(1, 1000, START).unwrap();
     let due = START + CHECKPOINT_INTERVAL;
@@ -582,7 +582,7 @@ fn a_lease_renewed_just_now_waits_for_its_next_checkpoint() {
 }
 
 #[test]
-fn checkpoints_stop_with_the_lease_with_the_leadership_and_without_the_gate() {
+fn no_checkpoints_after_revoke_or_demotion_or_without_feature_gate() {
     let due = START + CHECKPOINT_INTERVAL;
     let granted = |options| {
         let mut lessor = leader(options);
@@ -600,7 +600,7 @@ fn checkpoints_stop_with_the_lease_with_the_leadership_and_without_the_gate() {
 }
 
 #[test]
-fn without_the_gate_an_old_checkpoint_shortens_no_renewal_and_is_cleared() {
+fn renew_clears_stale_checkpoint_without_feature_gate() {
     let mut lessor = leader(OPTIONS);
     lessor.grant(1, 600, START).unwrap();
     lessor.checkpoint(1, 100, true, START);
@@ -609,7 +609,7 @@ fn without_the_gate_an_old_checkpoint_shortens_no_renewal_and_is_cleared() {
 }
 
 #[test]
-fn leases_run_out_later_by_as_long_as_renewals_were_not_heard() {
+fn expiry_delay_postpones_expiry() {
     let mut lessor = with_leases(1, 10);
     lessor.set_expiry_delay(secs(3));
     assert_eq!(lessor.expired(START + secs(12), 9), []);
@@ -625,7 +625,7 @@ fn leases_run_out_later_by_as_long_as_renewals_were_not_heard() {
 }
 
 #[test]
-fn what_was_offered_to_be_revoked_is_not_renewed_whatever_the_lag_is_afterwards() {
+fn expired_lease_cannot_be_renewed_after_expiry_delay_grows() {
     let mut lessor = with_leases(1, 10);
     assert_eq!(lessor.expired(START + secs(10), 9), [1]);
     lessor.set_expiry_delay(secs(5));
@@ -633,7 +633,7 @@ fn what_was_offered_to_be_revoked_is_not_renewed_whatever_the_lag_is_afterwards(
 }
 
 #[test]
-fn checkpoints_come_in_parts_of_the_requested_size() {
+fn due_checkpoints_respects_batch_limit() {
     let mut lessor = leader(WITH_CHECKPOINTS);
     for id in 1..=3 {
         lessor.grant(id, 1000, START).unwrap();
@@ -643,14 +643,14 @@ fn checkpoints_come_in_parts_of_the_requested_size() {
 }
 
 #[test]
-fn an_expired_lease_gets_no_checkpoint_because_0_would_mean_its_full_ttl() {
+fn expired_lease_gets_no_checkpoint() {
     let mut lessor = leader(WITH_CHECKPOINTS);
     lessor.grant(1, 400, START).unwrap();
     assert_eq!(lessor.due_checkpoints(START + secs(400), 10), []);
 }
 
 #[test]
-fn a_lease_as_long_as_the_interval_gets_no_checkpoint() {
+fn lease_with_ttl_equal_to_interval_gets_no_checkpoint() {
     let mut lessor = leader(WITH_CHECKPOINTS);
     lessor.grant(1, CHECKPOINT_INTERVAL.as_secs() as i64, START).unwrap();
     lessor.renew(1, START + secs(100)).unwrap();
@@ -658,7 +658,7 @@ fn a_lease_as_long_as_the_interval_gets_no_checkpoint() {
 }
 
 #[test]
-fn leases_are_counted_for_the_metrics() {
+fn lessor_reports_lease_count_for_metrics() {
     let mut lessor = with_leases(3, 60);
     assert_eq!((lessor.lease_count(), lessor.listing().count()), (3, 3));
     assert!(lessor.is_primary());
@@ -667,7 +667,7 @@ fn leases_are_counted_for_the_metrics() {
 }
 
 #[test]
-fn a_pause_is_given_back_only_to_living_leases_that_need_it() {
+fn process_pause_extends_only_live_leases_that_would_expire() {
     let mut lessor = leader(OPTIONS);
     for (id, ttl) in [(1, 2), (2, 3), (3, 10), (4, 100)] {
         lessor.grant(id, ttl, START).expect("the lease id is unused");
@@ -683,7 +683,7 @@ fn a_pause_is_given_back_only_to_living_leases_that_need_it() {
 }
 
 #[test]
-fn a_member_that_runs_late_but_is_not_paused_extends_no_lease() {
+fn short_scheduling_delays_do_not_extend_leases() {
     let mut lessor = with_leases(1, 9);
     for step in 0..=10 {
         lessor.record_running(START + step * Duration::from_millis(900));
@@ -692,7 +692,7 @@ fn a_member_that_runs_late_but_is_not_paused_extends_no_lease() {
 }
 
 #[test]
-fn repeated_pauses_keep_only_a_lease_that_is_renewed() {
+fn unrenewed_lease_expires_despite_repeated_pauses() {
     for (pause, expires_after) in [(1, 10), (20, 2)] {
         let mut lessor = with_leases(2, 5);
         for step in 0..=expires_after {

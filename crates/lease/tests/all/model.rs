@@ -237,7 +237,7 @@ impl Pair {
 
 proptest! {
     #[test]
-    fn the_lessor_does_what_the_model_does(ops in prop::collection::vec(op(), 1..120)) {
+    fn lessor_matches_model(ops in prop::collection::vec(op(), 1..120)) {
         let mut pair = Pair {
             lessor: Lessor::new(OPTIONS),
             model: Model { now: Duration::from_secs(1), ..Model::default() },

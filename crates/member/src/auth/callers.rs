@@ -140,7 +140,7 @@ mod tests {
     use crate::testing::{config, propose, start_as, with_member};
 
     #[test]
-    fn an_anonymous_read_is_not_answered_if_authentication_was_enabled_during_it() {
+    fn anonymous_read_is_rejected_if_auth_is_enabled_during_the_read() {
         let member = start_as(&etched_sim::SimDisk::new(), config()).expect("a member");
         with_member(member, async |state, _| {
             let nobody = Credentials::default();

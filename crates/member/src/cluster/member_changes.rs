@@ -310,7 +310,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_voters_with_a_name_have_started() {
+    fn only_named_voters_count_as_started() {
         let mut cluster = Cluster::default();
         for (id, name, is_learner) in [(1, "a", false), (2, "", false), (3, "c", true)] {
             let name = name.to_owned();

@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_read_at_a_revision_that_is_not_repeated_lacks_a_guard() {
+    fn txn_read_at_a_revision_needs_a_matching_guard() {
         let reading = |revision| {
             let read = Op::RequestRange(pb::RangeRequest { revision, ..Default::default() });
             let failure = vec![pb::RequestOp { request: Some(read) }];

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_port_on_loopback_is_a_fault_only_if_the_others_dial_another_address() {
+    fn loopback_peer_listener_is_flagged_only_with_a_non_loopback_peer_url() {
         for (addresses, url, wanted) in [
             (&["127.0.0.1:2380"][..], "https://192.0.2.1:2380", true),
             (&["localhost:2380", "[::1]:2380"], "http://a.example:2380", true),

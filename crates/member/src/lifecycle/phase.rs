@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn each_phase_has_a_successor_for_each_transition() {
+    fn phase_transitions_match_the_table() {
         let columns = [
             Wait(WaitReason::FullDisk),
             Repair(DamageKind::Store),
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_keeps_whether_the_member_was_published() {
+    fn stop_preserves_the_published_flag() {
         assert!(after(&[Opened, Published, Set(NoLeader, true), Stop(Removed)]).is_published());
         assert!(!after(&[Opened, Set(Unpublished, true), Stop(Removed)]).is_published());
     }

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_future_that_is_ready_never_waits() {
+    fn ready_future_returns_without_registering_a_deadline() {
         with_timer(async {
             assert_eq!(with_deadline(after(0), ready(7)).await, Ok(7));
             assert_eq!(waiting(), 0);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_future_ends_at_its_deadline_whatever_the_order_of_deadlines() {
+    fn futures_time_out_at_their_deadlines_in_any_registration_order() {
         with_timer(async {
             let begun = Instant::now();
             let wait = |millis| async move {
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn deadlines_work_again_after_the_timer_had_nothing_to_do() {
+    fn deadlines_fire_after_the_timer_was_idle() {
         with_timer(async {
             for _ in 0..3 {
                 assert_eq!(with_deadline(after(10), pending::<()>()).await, Err(Elapsed));
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_dropped_or_answered_leaves_nothing_behind() {
+    fn dropped_or_completed_future_unregisters_its_deadline() {
         with_timer(async {
             let (sender, receiver) = tokio::sync::oneshot::channel();
             let (response, ()) = tokio::join!(with_deadline(after(1000), receiver), async {
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_deadline_nothing_is_registered() {
+    fn future_without_a_deadline_is_not_registered() {
         with_timer(async {
             let mut forever = Box::pin(with_deadline(None, pending::<()>()));
             assert!(futures_poll(forever.as_mut()).await.is_pending());

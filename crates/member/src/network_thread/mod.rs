@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proposals_of_tasks_that_were_ready_together_are_one_batch() {
+    fn events_from_tasks_ready_together_form_one_batch() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         let local = LocalSet::new();
         let inbox = Rc::new(Inbox::new());

@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_advertised_address_that_others_can_reach_is_the_local_one() {
+    fn local_address_is_the_first_routable_advertised_ip() {
         let local = |enabled, urls: &[&str]| {
             let feature = Feature { name: "SetMemberLocalAddr", beta: false, enabled };
             local_address(&Config {

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn each_kind_is_logged_at_once_and_then_once_in_an_interval() {
+    async fn each_drop_reason_is_logged_once_per_interval() {
         let mut dropped = DropLogger::default();
         assert!(dropped.count(Reason::StoreIsBehind) && dropped.count(Reason::TooManyHeld));
         assert!(!dropped.count(Reason::StoreIsBehind));

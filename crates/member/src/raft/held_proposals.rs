@@ -65,7 +65,7 @@ mod tests {
     const BYTES_MAX: usize = 1 << 20;
 
     #[test]
-    fn what_waits_is_bounded_and_old_proposals_are_nobodys() {
+    fn held_proposals_are_bounded_and_expire() {
         let mut held = HeldProposals::default();
         let now = Instant::now();
         let timeout = Duration::from_secs(7);

@@ -253,8 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn what_another_leader_recorded_is_kept_over_a_restart_without_the_gate_and_a_renewal_clears_it()
-     {
+    fn lease_checkpoint_survives_restart_without_the_gate_until_a_renewal() {
         let disk = SimDisk::new();
         let member = || testing::start_as(&disk, testing::config()).expect("a member");
         testing::with_member(member(), async |state, _| {
@@ -273,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn with_the_gate_a_leader_records_what_long_leases_have_to_go() {
+    fn leader_checkpoints_remaining_ttl_when_the_gate_is_enabled() {
         let gate = Feature { name: "LeaseCheckpoint", beta: false, enabled: true };
         let config = Config {
             // A checkpoint records less than the full TTL only after at least one second has passed.

@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn each_sync_of_the_log_is_counted_and_a_slow_one_is_logged() {
+    fn every_wal_fsync_is_counted_and_slow_ones_are_logged() {
         let metrics = Metrics::new(7);
         let millis = Duration::from_millis;
         let times = IoTimes {

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_covers_the_reads_before_it_and_no_later_one() {
+    fn read_index_round_confirms_only_reads_queued_before_it() {
         let mut reads = PendingReads::new(RETRY);
         let now = Instant::now();
         let _first = [add(&mut reads), add(&mut reads)];
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_answer_counts_and_so_does_the_answer_to_a_repeated_round() {
+    fn response_to_the_original_or_the_retried_round_confirms_reads() {
         for answered in [1, 2] {
             let mut reads = PendingReads::new(RETRY);
             let now = Instant::now();
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_leader_reads_wait_until_they_give_up_or_one_comes() {
+    fn reads_without_a_leader_wait_until_cancelled_or_a_leader_is_elected() {
         let mut reads = PendingReads::new(RETRY);
         let now = Instant::now();
         let gone = add(&mut reads);
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_is_asked_what_the_old_one_has_not_answered() {
+    fn unconfirmed_reads_are_retried_after_a_leader_change() {
         let mut reads = PendingReads::new(RETRY);
         let now = Instant::now();
         let _reader = add(&mut reads);

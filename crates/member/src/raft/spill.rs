@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn each_entry_comes_back_from_the_file_or_the_queue() {
+    fn spilled_entries_are_read_back_from_the_file_or_the_queue() {
         let (spill, member, file) = queued();
         write_all(&member, &file);
         assert!(spill.read(10).is_pending() && spill.read(70).is_ready());
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_chunk_is_not_sent() {
+    fn corrupt_chunk_is_not_returned() {
         let (spill, member, file) = queued();
         write_all(&member, &file);
         file.write_all_at(b"x", 100).unwrap();
@@ -346,14 +346,14 @@ mod tests {
     }
 
     #[test]
-    fn a_nearly_full_volume_gets_no_entries() {
+    fn entries_are_not_spilled_to_a_nearly_full_volume() {
         let (_spill, member, file) = queued();
         assert!(member.serve(&file, &|| FREE_BYTES_MIN - 1).is_err());
         assert_eq!(file.metadata().unwrap().len(), 0);
     }
 
     #[test]
-    fn entries_do_not_pile_up_behind_a_hanging_disk() {
+    fn spill_queue_is_bounded_while_the_disk_hangs() {
         let (mut spill, member, _) = queued();
         spill.queued_bytes_max = 1 << 20;
         assert!(!spill.push(entry(71)));

@@ -97,7 +97,7 @@ fn write_until(
 }
 
 #[test]
-fn leases_do_not_outlive_their_time_because_a_disk_stalled_before_its_member_led() {
+fn disk_stall_before_becoming_leader_does_not_extend_leases() {
     let mut raft_thread = member();
     let mut now = clock::now();
     propose(&mut raft_thread, RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 5 });
@@ -147,12 +147,12 @@ fn leases_after_expiry(prepare: impl Fn(&mut RaftThread<SimDisk>)) -> Vec<i64> {
 }
 
 #[test]
-fn the_end_of_an_expired_lease_does_not_hit_a_new_one_with_its_id() {
+fn lease_expiry_does_not_revoke_a_new_lease_with_the_same_id() {
     assert_eq!(leases_after_expiry(|_| {}), [7]);
 }
 
 #[test]
-fn the_checkpoint_of_a_revoked_lease_does_not_shorten_a_new_one_with_its_id() {
+fn checkpoint_of_a_revoked_lease_does_not_shorten_a_new_lease_with_the_same_id() {
     let config = Config {
         lease_checkpoint_interval: Duration::from_nanos(1),
         features: vec![Feature { name: "LeaseCheckpoint", beta: false, enabled: true }],
@@ -184,7 +184,7 @@ fn the_checkpoint_of_a_revoked_lease_does_not_shorten_a_new_one_with_its_id() {
 }
 
 #[test]
-fn a_user_who_may_not_revoke_an_expired_lease_cannot_keep_it_alive() {
+fn unauthorized_revoke_does_not_keep_an_expired_lease_alive() {
     let left = leases_after_expiry(|raft_thread| {
         let name = "root".to_owned();
         let options = Some(UserAddOptions { no_password: true });
@@ -201,7 +201,7 @@ fn a_user_who_may_not_revoke_an_expired_lease_cannot_keep_it_alive() {
 }
 
 #[test]
-fn the_time_that_a_member_was_alone_under_load_does_not_count_as_a_stall_of_its_disk() {
+fn time_as_sole_member_does_not_count_as_a_disk_stall() {
     let mut raft_thread = member();
     let began = clock::now();
     change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
@@ -219,7 +219,7 @@ fn the_time_that_a_member_was_alone_under_load_does_not_count_as_a_stall_of_its_
 }
 
 #[test]
-fn what_ran_out_under_a_leader_that_goes_is_not_ended_by_the_next_one() {
+fn leadership_transfer_drops_pending_lease_expiry_but_keeps_writes() {
     let mut raft_thread = member();
     let now = clock::now();
     propose(&mut raft_thread, RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 5 });
@@ -235,7 +235,7 @@ fn what_ran_out_under_a_leader_that_goes_is_not_ended_by_the_next_one() {
 
 /// A new leader may have renewed the lease, so the old leader must not forward a revocation to it.
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_has_slept_ends_no_lease_before_it_knows_that_it_leads() {
+async fn paused_leader_confirms_leadership_before_expiring_leases() {
     let mut raft_thread = member();
     propose(&mut raft_thread, RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 5 });
     let checkpoints = vec![pb::LeaseCheckpoint { id: 7, remaining_ttl: 1 }];
@@ -262,7 +262,7 @@ async fn a_leader_that_has_slept_ends_no_lease_before_it_knows_that_it_leads() {
 
 /// The quota can be used up by clients of another member that has a higher quota.
 #[test]
-fn a_member_whose_own_quota_is_used_up_by_clients_of_others_raises_nospace() {
+fn applied_writes_over_the_local_quota_raise_nospace() {
     let config = Config { quota_bytes: Some(2 << 20), ..testing::config() };
     let MemberParts { mut raft_thread, .. } =
         testing::start_as(&SimDisk::new(), config).expect("an empty disk");
@@ -288,7 +288,7 @@ fn a_member_whose_own_quota_is_used_up_by_clients_of_others_raises_nospace() {
 
 /// A fixed order makes the stores of members with the same log identical.
 #[test]
-fn members_stand_in_the_order_of_their_ids_as_in_etcds_store() {
+fn initial_voters_are_sorted_by_id() {
     let member = |number| InitialMember {
         name: format!("member{number}"),
         peer_urls: vec![format!("http://127.0.1.{number}:2380")],
@@ -303,7 +303,7 @@ fn members_stand_in_the_order_of_their_ids_as_in_etcds_store() {
 
 /// raft replaces a change with an empty entry if the previous change has not been applied yet.
 #[test]
-fn changes_that_another_member_proposes_at_once_are_all_made() {
+fn concurrent_conf_changes_from_a_peer_are_all_applied() {
     let config = Config { max_learners: 3, ..testing::config() };
     let booted = testing::start_as(&SimDisk::new(), config).expect("an empty disk");
     let mut raft_thread = booted.raft_thread;
@@ -325,7 +325,7 @@ fn changes_that_another_member_proposes_at_once_are_all_made() {
 
 /// A leader closes its streams to a removed member, so the message with the commit index can be lost.
 #[tokio::test]
-async fn a_member_answers_the_call_for_its_removal_when_a_voter_refuses_it_as_removed() {
+async fn own_removal_request_succeeds_when_a_voter_rejects_the_member_as_removed() {
     let mut raft_thread = member();
     let now = clock::now();
     let state = Arc::clone(&raft_thread.member);
@@ -377,7 +377,7 @@ fn proposed_addition(from: u64, node_id: u64) -> raftpb::Message {
 }
 
 #[test]
-fn held_proposals_wait_until_the_last_file_of_the_log_has_space() {
+fn held_proposals_wait_for_space_in_the_last_wal_segment() {
     let mut raft_thread = member();
     let now = clock::now();
     change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
@@ -396,7 +396,7 @@ fn held_proposals_wait_until_the_last_file_of_the_log_has_space() {
 }
 
 #[test]
-fn with_others_a_full_disk_is_reported_while_the_log_has_space_for_their_entries() {
+fn full_disk_is_reported_while_the_wal_still_has_room_for_peer_entries() {
     let disk = SimDisk::new();
     let config = Config { log_segment_bytes: 16 << 20, log_beside: false, ..testing::config() };
     let parts = testing::start_as(&disk, config).expect("an empty disk");
@@ -420,7 +420,7 @@ fn with_others_a_full_disk_is_reported_while_the_log_has_space_for_their_entries
 
 /// The Go client retries a write that timed out without a leader, so proposing it would apply it twice.
 #[test]
-fn a_write_that_times_out_just_before_a_leader_comes_is_not_proposed() {
+fn write_that_timed_out_without_a_leader_is_not_proposed() {
     let mut raft_thread = member();
     let mut now = clock::now();
     change(&mut raft_thread, ConfChangeKind::AddNode, 9);

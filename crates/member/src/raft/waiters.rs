@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_read_goes_on_when_its_index_is_applied_and_not_before() {
+    fn read_is_released_only_when_its_index_is_applied() {
         let waiters = Waiters::default();
         let status = RaftStatus::default();
         status.applied.store(6, Ordering::Release);

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn leases_count_only_after_they_were_equal_and_keys_always_count() {
+    fn lease_mismatch_counts_only_after_a_match_but_key_mismatch_always_counts() {
         let leases = &mut StrayLeases::default();
         assert!(differs(leases, process(5, 2, 2)) && leases.reported.is_empty());
         assert!(!differs(leases, process(5, 1, 2)) && leases.reported.contains_key(&2));
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_of_an_earlier_release_is_compared_with_its_leases() {
+    fn hash_from_an_older_release_is_compared_including_leases() {
         for (hash, is_equal) in [(11, true), (21, false)] {
             let response = format!(r#"{{"state":{hash},"changes":{hash},"nonce":5}}"#);
             let older: Hashed<RollingHash> = serde_json::from_str(&response).unwrap();

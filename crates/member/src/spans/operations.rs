@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_in_an_attribute_is_text_of_bounded_length() {
+    fn key_attribute_is_lossy_utf8_of_bounded_length() {
         let value = |bytes: &[u8]| key("key", bytes).value.as_str().into_owned();
         assert_eq!(value(b"a\xffb"), "a\u{fffd}b");
         assert_eq!(value(&[b'x'; 5000]).len(), KEY_BYTES_MAX);

@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_noted_only_while_a_proposal_is_followed() {
+    fn timings_are_recorded_only_for_tracked_proposals() {
         let timings = Timings::default();
         let sent = Instant::now();
         let millis = Duration::from_millis;

@@ -302,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_pause_for_space_doubles_up_to_its_limit_and_is_short_again_after_a_quiet_time() {
+    fn disk_space_backoff_doubles_up_to_a_limit_and_resets_when_quiet() {
         let mut last = Duration::ZERO;
         let pauses = [0, 0, 1, 0, 0, 0, 15, 16, 0].map(|seconds| {
             last = next_space_backoff(last, Duration::from_secs(seconds));

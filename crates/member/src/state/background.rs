@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_waits_for_each_thread_that_still_runs() {
+    fn join_waits_for_running_threads_and_rejects_new_ones() {
         let threads = Threads::default();
         let ended = Arc::new(AtomicBool::new(false));
         let (stop, stopped) = mpsc::channel::<()>();

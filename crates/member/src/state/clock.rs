@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_job_wakes_up_in_a_round_but_neither_late_nor_at_once() {
+    async fn job_wakes_at_the_last_shared_tick_within_its_limit() {
         let rounds = JobTicker { first: now() };
         for (longest, wakes_at) in
             [(400, 400), (100, 500), (400, 800), (1000, 1600), (399, 1999), (100, 2000)]

@@ -45,13 +45,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_name_their_member_and_ascend() {
+    fn ids_contain_the_member_id_and_increase() {
         let ids = IdGenerator::new(0x5865_9dda_2540_5e42, u64::MAX - 1);
         assert_eq!([ids.next(), ids.next()], [0x5e42_7fff_ffff_ffff, 0x5e42_8000_0000_0000]);
     }
 
     #[test]
-    fn a_lease_id_is_positive() {
+    fn lease_ids_are_positive() {
         let ids = IdGenerator::new(u64::MAX, 1);
         assert!(ids.next_lease() > 0);
     }

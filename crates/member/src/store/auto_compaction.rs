@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn periodic_mode_keeps_a_whole_period_and_waits_for_the_first() {
+    fn periodic_mode_waits_for_and_retains_one_full_period() {
         let start = Instant::now();
         let minute = Duration::from_secs(60);
         let mut schedule = periodic(10 * minute, start);
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_period_is_compacted_hourly_after_the_first_time() {
+    fn long_period_compacts_hourly_after_the_first_compaction() {
         let start = Instant::now();
         let mut schedule = periodic(10 * HOUR, start);
         assert_eq!(schedule.interval(), HOUR / 10);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn revision_mode_keeps_so_many_revisions() {
+    fn revision_mode_retains_the_configured_number_of_revisions() {
         let mut schedule =
             Schedule::new(AutoCompaction::Revision(1000), Instant::now()).expect("a mode");
         assert_eq!(schedule.due_revision(Instant::now(), 900), None);

@@ -14,7 +14,7 @@ use crate::repair::evidence::damage::{Damage, DamageKind};
 use crate::repair::evidence::files::{PeersFile, RepairFiles};
 
 #[test]
-fn a_single_server_is_told_how_to_recover_its_data() {
+fn damage_advice_tells_a_single_member_how_to_recover() {
     for kind in DamageKind::ALL {
         let advice = damage(kind).with_advice(&config(&[]), false, None);
         assert_eq!(advice.contains("--without-log"), kind == DamageKind::Member, "{advice}");
@@ -63,7 +63,7 @@ fn only_errors_that_prove_damage_cause_a_repair() {
 }
 
 #[test]
-fn the_files_of_the_last_repair_stay_while_two_stores_fit() {
+fn quarantined_files_are_kept_while_two_stores_fit() {
     let member = Stopped::empty(&[]);
     let files = &member.files;
     let directory = member.files.paths.store.parent().unwrap();
@@ -85,7 +85,7 @@ fn the_files_of_the_last_repair_stay_while_two_stores_fit() {
 }
 
 #[test]
-fn a_verdict_is_dropped_with_its_store() {
+fn outvoted_marker_is_removed_when_the_store_is_gone() {
     let files = Stopped::with_data(&[]).files;
     files.set_outvoted("why").unwrap();
     assert_eq!(files.outvoted(false).unwrap().as_deref(), Some("why"));
@@ -97,7 +97,7 @@ fn a_verdict_is_dropped_with_its_store() {
 }
 
 #[test]
-fn old_repairs_do_not_prevent_a_new_one() {
+fn old_repairs_do_not_count_toward_the_repair_limit() {
     let files = Stopped::with_data(&[]).files;
     let past = [r#"{"time":1000,"kind":"store"}"#; 5].join(",");
     files.disk.put(&files.paths.member.join("repairs"), format!("[{past}]").as_bytes()).unwrap();
@@ -105,7 +105,7 @@ fn old_repairs_do_not_prevent_a_new_one() {
 }
 
 #[test]
-fn the_list_of_peers_does_not_bring_a_deleted_directory_back() {
+fn saving_peers_does_not_recreate_a_deleted_directory() {
     let files = Stopped::empty(&[]).files;
     assert_eq!(files.set_peers(&PeersFile::default()).unwrap_err().kind(), io::ErrorKind::NotFound);
     assert!(files.disk.list(&files.paths.member).is_err());

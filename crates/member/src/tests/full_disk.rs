@@ -38,7 +38,7 @@ impl Running {
 }
 
 #[test]
-fn a_full_member_leaves_only_if_the_other_voters_are_a_quorum_with_space() {
+fn full_member_leaves_only_if_a_quorum_of_other_voters_has_space() {
     for (gates, third, is_learner, leaves) in [
         (&[][..], view(3), false, true),
         (&[SelfRepair], view(3), false, false),
@@ -56,7 +56,7 @@ fn a_full_member_leaves_only_if_the_other_voters_are_a_quorum_with_space() {
 }
 
 #[test]
-fn a_member_tells_that_it_is_short_of_space_before_it_is_full() {
+fn status_reports_low_space_before_the_disk_is_full() {
     with_member(&[], async |member| {
         for (fitting, is_short) in [(16 << 20, false), ((16 << 20) - 1, true)] {
             member.state.store.flush.set_disk_capacity_bytes(fitting);
@@ -69,7 +69,7 @@ fn a_member_tells_that_it_is_short_of_space_before_it_is_full() {
 }
 
 #[test]
-fn a_member_reports_its_free_space_unless_there_is_hardly_any() {
+fn status_reports_zero_free_bytes_when_nearly_full() {
     with_member(&[], async |member| {
         for (fitting, is_full, free) in
             [(3 << 20, false, 24 << 20), (2 << 20, false, 0), (3 << 20, true, 0)]
@@ -83,7 +83,7 @@ fn a_member_reports_its_free_space_unless_there_is_hardly_any() {
 }
 
 #[test]
-fn a_full_learner_raises_no_alarm() {
+fn full_learner_leaves_without_raising_an_alarm() {
     with_member(&[], async |member| {
         member.change(1, |own| own.is_learner = true);
         member.fill_disk_beside(short(3)).await;
@@ -92,7 +92,7 @@ fn a_full_learner_raises_no_alarm() {
 }
 
 #[test]
-fn a_member_leaves_only_when_the_others_have_seen_its_alarm_disarmed() {
+fn full_member_leaves_only_after_peers_see_its_alarm_disarmed() {
     for (gates, keeps) in [(&[][..], false), (&[AutoDisarm], true)] {
         with_member(gates, async |member| {
             member.fill_disk_beside(short(3)).await;
@@ -112,7 +112,7 @@ fn a_member_leaves_only_when_the_others_have_seen_its_alarm_disarmed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_member_returns_for_space_for_the_quorum_or_after_five_minutes() {
+async fn full_member_restarts_on_free_space_or_quorum_need_or_after_five_minutes() {
     let usable_bytes = 40 << 20;
     let small = |free_bytes| ClusterView { free_bytes, ..short(3) };
     for (third, gained_mib, seconds) in [

@@ -79,7 +79,7 @@ impl Running {
 }
 
 #[test]
-fn a_store_is_replaced_only_after_it_was_equal_to_that_of_the_same_process() {
+fn diverged_store_is_repaired_only_after_a_match_with_the_same_peer_process() {
     // `nonces` holds the nonce that the peers report first for a matching entry, and then for a differing entry.
     for (stores_were_compared, nonces, wanted) in [
         (true, [1, 1], "repair"),
@@ -101,7 +101,7 @@ fn a_store_is_replaced_only_after_it_was_equal_to_that_of_the_same_process() {
 }
 
 #[test]
-fn stores_that_were_never_written_have_been_equal() {
+fn initially_empty_stores_count_as_having_matched() {
     for (gates, wanted) in [(&[][..], "repair"), (&[SelfRepair], "none")] {
         with_member(gates, async |member| {
             member.compare();
@@ -113,7 +113,7 @@ fn stores_that_were_never_written_have_been_equal() {
 }
 
 #[test]
-fn a_store_that_differs_from_the_start_is_kept() {
+fn store_that_differs_at_startup_is_not_repaired() {
     for (differing, compacted, wanted) in
         [(&[2, 3][..], 0, "stop"), (&[2, 3], 1, "none"), (&[2], 0, "alarm")]
     {
@@ -136,7 +136,7 @@ fn a_store_that_differs_from_the_start_is_kept() {
 }
 
 #[test]
-fn only_a_lasting_difference_without_a_quorum_raises_the_alarm() {
+fn only_a_persistent_mismatch_without_a_quorum_raises_the_alarm() {
     with_member(&[], async |member| {
         member.compare();
         pass(1000).await;
@@ -150,7 +150,7 @@ fn only_a_lasting_difference_without_a_quorum_raises_the_alarm() {
 }
 
 #[test]
-fn an_idle_member_asks_only_to_learn_of_an_upgrade() {
+fn idle_member_requests_hashes_only_to_detect_peer_upgrades() {
     with_member(&[], async |member| {
         member.tell_store(&[2], member.fill().await);
         member.compare();
@@ -165,7 +165,7 @@ fn an_idle_member_asks_only_to_learn_of_an_upgrade() {
 }
 
 #[test]
-fn only_a_published_member_notes_what_others_have_applied() {
+fn only_a_published_member_records_peer_applied_indexes() {
     with_member(&[], async |member| {
         let repair = &member.state.repair;
         let lifecycle = &member.state.lifecycle;
@@ -187,7 +187,7 @@ fn only_a_published_member_notes_what_others_have_applied() {
 }
 
 #[test]
-fn a_member_that_is_behind_waits_shortly_for_the_entry() {
+fn rolling_hash_request_waits_briefly_for_an_unapplied_entry() {
     with_member(&[], async |member| {
         let hashes = &member.state.repair.hashes;
         for (late, wanted) in [(100, Some(7)), (300, None)] {
@@ -205,7 +205,7 @@ fn a_member_that_is_behind_waits_shortly_for_the_entry() {
 }
 
 #[test]
-fn two_of_five_voters_stop_nobody() {
+fn mismatch_with_two_of_five_voters_does_not_stop_the_member() {
     with_member(&[], async |member| {
         (4..=5).for_each(|id| member.change(id, |_| ()));
         member.compare();
@@ -216,7 +216,7 @@ fn two_of_five_voters_stop_nobody() {
 }
 
 #[test]
-fn a_store_is_compared_until_each_member_that_was_met_has_answered() {
+fn store_hash_is_requested_until_every_reachable_peer_responds() {
     with_member(&[], async |member| {
         (4..=7).for_each(|id| member.change(id, |_| ()));
         let own = member.fill().await;
@@ -230,7 +230,7 @@ fn a_store_is_compared_until_each_member_that_was_met_has_answered() {
 }
 
 #[test]
-fn a_member_that_has_joined_without_data_is_repaired_without_earlier_agreement() {
+fn member_that_joined_empty_is_repaired_without_prior_agreement() {
     with_member(&[], async |member| {
         member.state.repair.history.lock().origin = None;
         member.put().await;
@@ -242,7 +242,7 @@ fn a_member_that_has_joined_without_data_is_repaired_without_earlier_agreement()
 }
 
 #[test]
-fn a_member_of_the_quorum_names_the_one_that_differs() {
+fn majority_member_logs_the_id_of_the_diverged_peer() {
     with_member(&[], async |member| {
         member.compare();
         pass(1000).await;

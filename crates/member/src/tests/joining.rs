@@ -50,7 +50,7 @@ impl PeerHttp for Peers {
 }
 
 #[tokio::test]
-async fn a_joining_member_skips_a_peer_that_lists_no_members() {
+async fn joining_member_skips_a_peer_that_lists_no_members() {
     let initial = |id| InitialMember { name: format!("m{id}"), peer_urls: vec![url(id)] };
     let config = Config {
         name: "m3".to_owned(),

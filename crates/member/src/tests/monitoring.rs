@@ -36,7 +36,7 @@ fn restored(id: u64) -> ClusterView {
 }
 
 #[test]
-fn the_members_are_saved_when_they_change_unless_the_server_was_always_alone() {
+fn peers_file_is_saved_on_membership_change_unless_always_single_member() {
     with_member(&[], async |member| {
         member.state.cluster.write().members.retain(|id, _| *id == 1);
         member.monitor().await;
@@ -54,7 +54,7 @@ fn the_members_are_saved_when_they_change_unless_the_server_was_always_alone() {
 }
 
 #[test]
-fn only_a_member_that_gets_nowhere_stops_for_another_history() {
+fn foreign_history_stops_only_an_unpublished_or_leaderless_member() {
     let unpublish: fn(&Running) = |member| member.state.lifecycle.unpublish();
     for (gates, prepare, stops) in [
         (&[][..], unpublish, true),
@@ -73,7 +73,7 @@ fn only_a_member_that_gets_nowhere_stops_for_another_history() {
 }
 
 #[test]
-fn a_restored_member_that_gets_its_first_entry_during_a_survey_goes_on() {
+fn restored_member_keeps_running_if_its_first_entry_arrives_during_a_survey() {
     with_member(&[], async |member| {
         member.lose_leader();
         member.others.run(member.view(2));
@@ -88,7 +88,7 @@ fn a_restored_member_that_gets_its_first_entry_during_a_survey_goes_on() {
 }
 
 #[test]
-fn a_caller_stops_only_a_member_that_may_have_formed_a_second_cluster() {
+fn unknown_peer_stops_only_a_member_that_bootstrapped_empty() {
     for (gates, origin, stops) in [
         (&[AutoJoin][..], EMPTY_ORIGIN, true),
         (&[AutoJoin], 5, false),
@@ -106,7 +106,7 @@ fn a_caller_stops_only_a_member_that_may_have_formed_a_second_cluster() {
 }
 
 #[test]
-fn the_origin_is_learned_only_from_members_that_follow_the_same_leader() {
+fn origin_is_learned_only_from_peers_with_the_same_leader() {
     for (origin, wanted) in [(Some(7), 7), (None, UNRECORDED_ORIGIN)] {
         with_member(&[], async |member| {
             member.state.repair.history.lock().origin = None;
@@ -128,7 +128,7 @@ fn the_origin_is_learned_only_from_members_that_follow_the_same_leader() {
 }
 
 #[test]
-fn a_removed_member_joins_again_only_if_it_was_replaced() {
+fn removed_member_rejoins_only_if_it_was_replaced() {
     with_member(&[AutoJoin], async |member| {
         for replaced_at in [None, Some(0)] {
             let mut other = member.view(2);
@@ -140,7 +140,7 @@ fn a_removed_member_joins_again_only_if_it_was_replaced() {
 }
 
 #[test]
-fn members_of_another_history_without_a_leader_are_reported_once() {
+fn leaderless_peers_with_a_foreign_history_are_logged_once() {
     with_member(&[], async |member| {
         member.lose_leader();
         member.others.run(ClusterView { has_leader: false, ..restored(2) });
@@ -155,7 +155,7 @@ fn members_of_another_history_without_a_leader_are_reported_once() {
 /// The `peers` file must be saved. Otherwise a repair would wait for the removed member, which is still listed in the
 /// flags.
 #[test]
-fn the_last_of_two_members_saves_that_it_is_alone() {
+fn peers_file_is_saved_when_two_members_shrink_to_one() {
     let initial = |id| InitialMember { name: format!("m{id}"), peer_urls: urls(id) };
     let config = Config { initial_cluster: [1, 2].map(initial).into(), ..config(&[]) };
     with_config(config, async |member| {

@@ -50,7 +50,7 @@ fn other_process(id: u64) -> Refusal {
 }
 
 #[test]
-fn a_path_whose_gate_is_off_does_not_exist() {
+fn repair_paths_are_not_found_when_the_gate_is_disabled() {
     with_member(&[SelfRepair], async |member| {
         for path in [JOIN, PROMOTE, ROLLING_HASH, STORE_HASH, STORE] {
             assert_eq!(member.post(path, &()).await.err(), Some(Refusal::NoSuchPath), "{path}");
@@ -59,7 +59,7 @@ fn a_path_whose_gate_is_off_does_not_exist() {
 }
 
 #[test]
-fn members_of_another_cluster_or_history_get_nothing() {
+fn requests_from_another_cluster_or_history_are_rejected() {
     with_member(&[AutoJoin], async |member| {
         let stranger = Caller { cluster_id: 1, member_id: 2 };
         for path in [PROMOTE, STORE] {
@@ -79,7 +79,7 @@ fn members_of_another_cluster_or_history_get_nothing() {
 }
 
 #[test]
-fn only_the_damaged_process_at_the_url_of_another_member_gets_the_store() {
+fn store_is_sent_only_to_a_verified_damaged_peer() {
     with_member(&[], async |member| {
         for id in [1, 4] {
             assert_eq!(
@@ -125,7 +125,7 @@ fn only_the_damaged_process_at_the_url_of_another_member_gets_the_store() {
 }
 
 #[test]
-fn a_request_without_a_ticket_needs_an_older_release_its_address_and_a_quorum() {
+fn store_request_without_a_ticket_needs_an_older_peer_its_address_and_a_quorum() {
     with_member(&[], async |member| {
         let request = StoreRequest { ticket: None, ..store_request(member, 2) };
         assert_eq!(member.post(STORE, &request).await.err(), Some(other_process(2)));
@@ -144,7 +144,7 @@ fn a_request_without_a_ticket_needs_an_older_release_its_address_and_a_quorum() 
 }
 
 #[test]
-fn a_refused_joiner_changes_no_member() {
+fn rejected_join_leaves_the_membership_unchanged() {
     with_member(&[AutoJoin], async |member| {
         let refusal = async |id, change: &dyn Fn(&mut JoinRequest)| {
             let mut request = join_request(member, id);
@@ -198,7 +198,7 @@ fn a_refused_joiner_changes_no_member() {
 }
 
 #[test]
-fn a_joiner_replaces_only_the_member_at_its_url() {
+fn join_replaces_only_the_member_with_the_same_peer_url() {
     let cases: [fn(&Running, &mut JoinRequest); 5] = [
         |member, _| member.state.repair.removals.lock().truncate(0),
         |member, _| member.change(2, |old| old.is_learner = true),
@@ -231,7 +231,7 @@ fn a_joiner_replaces_only_the_member_at_its_url() {
 }
 
 #[test]
-fn a_promotion_without_a_login_needs_the_consent_of_the_learner() {
+fn unauthenticated_promotion_needs_confirmation_from_the_learner() {
     with_member(&[AutoJoin], async |member| {
         for (status, wanted) in [
             (view(3), other_process(1)),
@@ -245,7 +245,7 @@ fn a_promotion_without_a_login_needs_the_consent_of_the_learner() {
 }
 
 #[test]
-fn a_client_can_promote_a_voter_only_if_that_has_promoted_itself() {
+fn promoting_a_voter_succeeds_only_if_it_promoted_itself() {
     for (gates, promotes_itself, wanted) in [
         (&[AutoJoin][..], true, Ok(3)),
         (&[AutoJoin], false, Err(Error::MemberNotLearner)),
@@ -262,7 +262,7 @@ fn a_client_can_promote_a_voter_only_if_that_has_promoted_itself() {
 }
 
 #[test]
-fn a_learner_with_the_gate_asks_for_its_promotion_once_it_is_published() {
+fn auto_join_learner_requests_promotion_once_published() {
     for gates in [&[AutoJoin][..], &[]] {
         with_member(gates, async |Running { state: member, others, stop, .. }| {
             member.cluster.write().members.get_mut(&1).unwrap().is_learner = true;
@@ -283,7 +283,7 @@ fn a_learner_with_the_gate_asks_for_its_promotion_once_it_is_published() {
 }
 
 #[test]
-fn a_status_is_confirmed_only_by_a_quorum() {
+fn status_is_confirmed_only_with_a_quorum() {
     with_member(&[], async |member| {
         let status = async |confirm| match member
             .json(STATUS, &StatusRequest { confirm, ..StatusRequest::default() })
@@ -301,7 +301,7 @@ fn a_status_is_confirmed_only_by_a_quorum() {
 }
 
 #[test]
-fn a_learner_asks_the_leader_first() {
+fn learner_requests_promotion_from_the_leader_first() {
     with_member(&[AutoJoin], async |Running { state: member, others, stop, .. }| {
         member.cluster.write().members.get_mut(&1).unwrap().is_learner = true;
         member.raft.update_is_learner(&member.cluster.read());

@@ -67,7 +67,7 @@ impl Stopped {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_store_keeps_the_vote_and_each_entry_that_may_be_committed() {
+async fn store_repair_keeps_the_vote_and_possibly_committed_entries() {
     for (index, term, vote, commit, last) in
         [(4, 2, 3, 8, 10), (5, 2, 3, 8, 10), (9, 2, 3, 8, 10), (20, 2, 3, 20, 20), (9, 3, 0, 9, 9)]
     {
@@ -89,7 +89,7 @@ async fn a_new_store_keeps_the_vote_and_each_entry_that_may_be_committed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_the_log_does_not_continue_is_refused_three_times() {
+async fn store_that_does_not_match_the_wal_is_rejected_three_times() {
     for (index, term) in [(3, 2), (8, 3)] {
         let member = Stopped::with_data(&[]).beside(HEALTHY);
         member.offer_store(2, index, term);
@@ -101,7 +101,7 @@ async fn a_store_that_the_log_does_not_continue_is_refused_three_times() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_members_of_the_same_log_are_asked_for_their_store() {
+async fn store_is_requested_only_from_peers_with_the_same_log() {
     for (kind, change, asked, wanted) in [
         (DamageKind::Divergence, HEALTHY, &[2, 3][..], "not now"),
         (DamageKind::Store, |view| view.is_leader = view.member_id == 2, &[3, 2], "not now"),
@@ -143,7 +143,7 @@ async fn only_members_of_the_same_log_are_asked_for_their_store() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repair_records_that_the_log_lacks_applied_entries() {
+async fn repair_records_that_the_wal_lacks_applied_entries() {
     let mut member = Stopped::with_data(&[]);
     for (applied, loss) in [(10, None), (12, Some(12)), (11, Some(12))] {
         member = member.beside(|view| view.applied = [(1, applied)].into());
@@ -153,7 +153,7 @@ async fn a_repair_records_that_the_log_lacks_applied_entries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_older_copy_starts_only_when_no_member_can_have_the_lost_entry() {
+async fn rolled_back_member_starts_only_if_no_peer_can_have_the_lost_entry() {
     let behind =
         |view: &mut ClusterView| (view.last_index, view.history) = (19, Some(history(1, 19)));
     let member = Stopped::with_data(&[]).lose(20).beside(|view| view.history = None);
@@ -185,7 +185,7 @@ async fn an_older_copy_starts_only_when_no_member_can_have_the_lost_entry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn sound_data_are_given_up_only_if_their_member_was_replaced() {
+async fn intact_data_is_discarded_only_if_the_member_was_replaced() {
     let replaced: Change = |view| view.removals.add(removal(1, Some(0)));
     for (gates, change, wanted) in [
         (&[AutoJoin][..], HEALTHY, "starts"),
@@ -204,7 +204,7 @@ async fn sound_data_are_given_up_only_if_their_member_was_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_has_met_another_history_keeps_asking_those_who_have_it() {
+async fn member_keeps_polling_peers_with_a_foreign_history() {
     for (others, asked) in [(vec![urls(4)], 4), (Vec::new(), 2)] {
         let member = Stopped::with_data(&[]);
         member.others.run(view(asked));
@@ -214,7 +214,7 @@ async fn a_member_that_has_met_another_history_keeps_asking_those_who_have_it() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_has_met_another_history_waits_while_its_quorum_elects_a_leader() {
+async fn member_waits_while_a_quorum_with_a_foreign_history_elects_a_leader() {
     for (running, wanted) in [(&[2, 3][..], OTHER_HISTORY), (&[2], "starts")] {
         let member = Stopped::with_data(&[]);
         for id in running {
@@ -230,7 +230,7 @@ async fn a_member_that_has_met_another_history_waits_while_its_quorum_elects_a_l
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_damaged_log_stays_until_a_quorum_of_its_own_history_gives_a_new_id() {
+async fn damaged_wal_is_kept_until_a_quorum_assigns_a_new_member_id() {
     for (change, wanted) in [
         (RESTORED, OTHER_HISTORY),
         (|view| view.is_confirmed = false, NO_HELP),
@@ -261,7 +261,7 @@ async fn a_damaged_log_stays_until_a_quorum_of_its_own_history_gives_a_new_id() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_without_data_takes_an_id_only_with_the_gate() {
+async fn empty_member_requests_an_id_only_with_auto_join() {
     for (gates, change, wanted, repairs) in [
         (&[][..], HEALTHY, "starts", 0),
         (&[AutoJoin], HEALTHY, "joins as 11", 1),
@@ -278,7 +278,7 @@ async fn a_member_without_data_takes_an_id_only_with_the_gate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_empty_member_does_not_form_a_cluster_with_restored_ones() {
+async fn empty_member_does_not_bootstrap_with_restored_peers() {
     let own = InitialCluster::for_new_cluster(&Stopped::empty(&[]).config).unwrap();
     for (gates, origin, cluster_id, wanted) in [
         (&[][..], 2, own.cluster_id, "was restored from a snapshot"),
@@ -297,7 +297,7 @@ async fn an_empty_member_does_not_form_a_cluster_with_restored_ones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_first_member_listens_for_its_cluster_before_it_forms_a_new_one() {
+async fn first_member_waits_for_an_existing_cluster_before_bootstrapping() {
     for (change, wanted, seconds) in [
         (HEALTHY, "joins as 11", 0),
         (|view| view.admits = false, NO_HELP, 3),
@@ -312,7 +312,7 @@ async fn a_first_member_listens_for_its_cluster_before_it_forms_a_new_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_member_without_a_log_asks_unknown_callers() {
+async fn only_a_member_without_a_wal_queries_unknown_peers() {
     for (mut member, asked) in
         [(Stopped::empty(&[AutoJoin]), &[2, 3, 4][..]), (Stopped::with_data(&[AutoJoin]), &[2, 3])]
     {
@@ -324,7 +324,7 @@ async fn only_a_member_without_a_log_asks_unknown_callers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn data_in_an_unexpected_place_are_not_taken_for_lost() {
+async fn misplaced_data_is_not_treated_as_lost() {
     let mut member = Stopped::with_data(&[AutoJoin]).beside(HEALTHY);
     member.config.wal_dir = Some("/other".into());
     assert_has(&member.outcome().await, "start it with --wal-dir /data/member/wal");
@@ -349,7 +349,7 @@ async fn data_in_an_unexpected_place_are_not_taken_for_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_verdict_outlasts_a_power_cut_until_an_operator_decides() {
+async fn data_fault_marker_survives_power_loss_until_force_new_cluster() {
     for finding in [
         DataFault::Outvoted("outvoted".to_owned()),
         DataFault::Damage(damage(DamageKind::Divergence)),
@@ -368,7 +368,7 @@ async fn a_verdict_outlasts_a_power_cut_until_an_operator_decides() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_without_help_is_read_again_unless_it_has_caused_a_panic() {
+async fn damaged_store_is_retried_without_peers_unless_it_caused_a_panic() {
     let mut member = Stopped::with_data(&[]);
     member.patience = Duration::from_secs(12);
     let RepairFiles { disk, paths } = &member.files;
@@ -393,7 +393,7 @@ async fn a_store_without_help_is_read_again_unless_it_has_caused_a_panic() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn repairs_are_limited_for_each_start_and_each_day() {
+async fn repairs_are_limited_per_start_and_per_day() {
     let member = Stopped::with_data(&[]).beside(HEALTHY);
     member.offer_store(2, 9, 2);
     let mut start = member.start(None);
@@ -411,7 +411,7 @@ async fn repairs_are_limited_for_each_start_and_each_day() {
 }
 
 #[test]
-fn a_member_waits_only_if_its_gates_allow_it_and_it_has_others() {
+fn standby_requires_its_feature_gate_and_peers() {
     let findings = [
         DataFault::Damage(damage(DamageKind::Store)),
         DataFault::Damage(damage(DamageKind::Member)),
@@ -439,7 +439,7 @@ fn a_member_waits_only_if_its_gates_allow_it_and_it_has_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_log_that_begins_with_a_snapshot_and_has_had_no_leader_counts_as_restored() {
+async fn only_a_wal_starting_at_a_snapshot_without_a_leader_counts_as_restored() {
     for (index, term, origin, wanted) in [
         (3, 1, 7, (Some(1), Some(7))),
         (3, 1, 1, (None, None)),
@@ -459,7 +459,7 @@ async fn only_a_log_that_begins_with_a_snapshot_and_has_had_no_leader_counts_as_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_without_a_quorum_is_asked_for_its_store_again_after_a_refusal() {
+async fn store_request_to_a_peer_without_a_quorum_is_retried() {
     let mut member = Stopped::with_data(&[]).beside(|view| view.is_confirmed = false);
     member.patience = Duration::from_millis(200);
     member.repair(DamageKind::Store).await;
@@ -467,7 +467,7 @@ async fn a_member_without_a_quorum_is_asked_for_its_store_again_after_a_refusal(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_has_applied_nothing_is_not_asked_for_its_store() {
+async fn store_is_not_requested_from_a_peer_that_applied_nothing() {
     let member = Stopped::empty(&[])
         .beside(|view| (view.is_confirmed, view.history) = (false, Some(Default::default())));
     member.create_log().close().unwrap();
@@ -476,7 +476,7 @@ async fn a_member_that_has_applied_nothing_is_not_asked_for_its_store() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_listens_before_it_asks_for_an_id_or_a_store() {
+async fn member_listens_before_requesting_an_id_or_a_store() {
     let empty = Stopped::empty(&[AutoJoin]).beside(HEALTHY);
     assert_eq!(empty.outcome().await, "joins as 11");
     let damaged = Stopped::with_data(&[]).beside(HEALTHY);
@@ -486,7 +486,7 @@ async fn a_member_listens_before_it_asks_for_an_id_or_a_store() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_are_ignored_when_64_others_are_known() {
+async fn unknown_peers_are_ignored_beyond_64_known_peers() {
     for others in [63, 64] {
         let mut member = Stopped::empty(&[AutoJoin]);
         let initial = |id| InitialMember { name: format!("m{id}"), peer_urls: urls(id) };
@@ -499,7 +499,7 @@ async fn callers_are_ignored_when_64_others_are_known() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiting_member_says_why_every_ten_seconds_but_not_during_a_usual_first_start() {
+async fn waiting_is_logged_every_ten_seconds_except_in_a_normal_first_start() {
     for (mut member, seconds, wanted) in [
         (Stopped::empty(&[AutoJoin]), 2, 0),
         (Stopped::empty(&[AutoJoin]), 14, 2),
@@ -516,7 +516,7 @@ async fn a_waiting_member_says_why_every_ten_seconds_but_not_during_a_usual_firs
 }
 
 #[tokio::test(start_paused = true)]
-async fn neither_a_garbled_marker_nor_a_closed_gate_lets_different_data_be_served() {
+async fn garbled_marker_blocks_the_start_even_with_self_repair_disabled() {
     for marker in ["outvoted", "damage"] {
         let mut member = Stopped::with_data(&[]);
         let disk = member.files.disk.clone();
@@ -532,7 +532,7 @@ async fn neither_a_garbled_marker_nor_a_closed_gate_lets_different_data_be_serve
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_waits_for_a_person_claims_no_repair() {
+async fn outvoted_member_does_not_report_a_repair_in_progress() {
     for (finding, reason, repairs) in [
         (DataFault::Outvoted("outvoted".to_owned()), "outvoted", 0),
         (DataFault::Damage(damage(DamageKind::Store)), "needs_peers", 1),

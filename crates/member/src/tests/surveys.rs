@@ -25,7 +25,7 @@ fn survey(view: ClusterView) -> Survey {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_survey_describes_each_kind_of_process() {
+async fn survey_describes_every_kind_of_peer_status() {
     let others = Others::default();
     let members = serde_json::to_vec(&[member(1)]).unwrap();
     others.refuse(2, STATUS, 404);
@@ -63,7 +63,7 @@ async fn a_survey_describes_each_kind_of_process() {
 }
 
 #[test]
-fn another_history_counts_if_its_cluster_works_and_expects_this_member() {
+fn fork_is_active_only_if_its_cluster_has_a_leader_and_lists_this_member() {
     let mut restored = LogHistory::default();
     restored.restored = Some(1);
     let mut unserved = view(2);
@@ -83,7 +83,7 @@ fn another_history_counts_if_its_cluster_works_and_expects_this_member() {
 }
 
 #[test]
-fn a_replaced_member_is_expected_until_an_operator_removes_its_successor() {
+fn member_counts_as_replaced_until_its_successor_is_removed() {
     let is_expected =
         |view: &ClusterView| survey(view.clone()).has_replaced(caller(4), &urls(4), &history(1, 8));
     let mut view = view(2);
@@ -96,7 +96,7 @@ fn a_replaced_member_is_expected_until_an_operator_removes_its_successor() {
 }
 
 #[test]
-fn a_removal_is_foreign_only_if_a_response_shows_another_cluster() {
+fn removal_is_foreign_only_if_a_response_shows_another_cluster() {
     let unused = |origin, from_empty_snapshot| {
         let mut history = LogHistory::default();
         history.origin = Some(origin);
@@ -130,7 +130,7 @@ fn a_removal_is_foreign_only_if_a_response_shows_another_cluster() {
 }
 
 #[test]
-fn a_history_keeps_the_facts_that_show_a_fork() {
+fn history_retains_the_entries_needed_to_detect_a_fork() {
     let of = |entries: &[(u64, u64, u32)]| {
         let mut history = LogHistory::default();
         entries.iter().for_each(|(index, term, sum)| history.record(*index, *term, Some(*sum)));
@@ -155,7 +155,7 @@ fn a_history_keeps_the_facts_that_show_a_fork() {
 }
 
 #[test]
-fn a_removed_member_is_no_longer_apart() {
+fn forgotten_peer_is_no_longer_forked() {
     let forks = Forks::default();
     forks.on_connected(2, history(7, 4), &history(1, 4));
     assert!(forks.is_forked(2));
@@ -164,7 +164,7 @@ fn a_removed_member_is_no_longer_apart() {
 }
 
 #[test]
-fn callers_are_valid_distinct_and_few() {
+fn unknown_peers_are_validated_deduplicated_and_bounded() {
     let callers = UnknownPeers::default();
     callers.add("no URL");
     (2..40).for_each(|number| callers.add(&urls(number / 2)[0]));
@@ -173,7 +173,7 @@ fn callers_are_valid_distinct_and_few() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_is_under_repair_until_it_connects_again_or_is_silent_for_long() {
+async fn peer_is_under_repair_until_it_reconnects_or_times_out() {
     let state = RepairState::new(PeersFile::default(), Vec::new(), None);
     let asked = clock::now();
     (2..=4).for_each(|id| state.mark_under_repair(id));
@@ -187,7 +187,7 @@ async fn a_member_is_under_repair_until_it_connects_again_or_is_silent_for_long(
 }
 
 #[test]
-fn the_metrics_count_repairs_by_kind() {
+fn metrics_count_repairs_by_kind() {
     let text = metrics(&[PastRepair { time: 7, kind: DamageKind::Store }], true);
     for line in ["in_progress 1\n", "seconds 7\n", "{kind=\"store\"} 1\n", "{kind=\"member\"} 0\n"]
     {
@@ -196,13 +196,13 @@ fn the_metrics_count_repairs_by_kind() {
 }
 
 #[test]
-fn nonces_differ_and_the_secret_is_not_printed() {
+fn nonces_differ_and_the_join_secret_is_redacted() {
     assert_ne!(ticket::nonce(), ticket::nonce());
     assert_eq!(format!("{:?}", JoinSecret::new(b"secret")), "JoinSecret(***)");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_survey_believes_only_the_owner_of_a_url() {
+async fn survey_accepts_a_status_only_from_the_owner_of_the_url() {
     let waits_at = |id| Status::Standby(Standby { peer_urls: urls(id), ..Standby::default() });
     let elsewhere = ClusterView { members: vec![member(7)], ..view(7) };
     for (who, status, is_believed) in [
@@ -230,7 +230,7 @@ async fn a_survey_believes_only_the_owner_of_a_url() {
 }
 
 #[test]
-fn only_verified_indexes_make_a_member_an_older_copy() {
+fn unverified_applied_indexes_are_ignored() {
     for (is_applied_verified, applied) in [(true, 30), (false, 0)] {
         let view = ClusterView { applied: [(1, 30)].into(), is_applied_verified, ..view(2) };
         assert_eq!(survey(view).applied_by(caller(1), &history(1, 20)), applied);

@@ -124,7 +124,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(600);
 
     #[test]
-    fn streams_of_a_thread_are_woken_together_before_it_goes_on() {
+    fn wake_and_wait_returns_after_all_streams_were_polled() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         let local = LocalSet::new();
         let streams = Arc::new(StreamWakers::new(1));
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_that_has_ended_is_not_waited_for() {
+    fn wake_and_wait_returns_at_once_without_streams_to_wake() {
         let streams = StreamWakers::new(2);
         streams.wake_and_wait(WakeList::default(), LONG);
         assert!(

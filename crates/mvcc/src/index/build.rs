@@ -391,7 +391,7 @@ mod tests {
     use crate::record::Revision;
 
     #[test]
-    fn a_chunk_ends_by_the_number_of_its_keys_or_by_their_bytes() {
+    fn builder_chunk_is_limited_by_key_count_and_bytes() {
         let chunks = |key_bytes: usize| {
             let mut builder = Builder::default();
             let key = vec![0; key_bytes];

@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_number_comes_back_at_the_end_of_its_bits_and_beyond() {
+    fn entry_fields_round_trip_at_and_beyond_packed_bit_width() {
         let entry = |[main, age, version, sub, tail, leased]: [i64; 6]| {
             let tail = tail as u32 | (leased as u32 * LEASED);
             Entry::put(Revision { main, sub }, main - age, version, tail)

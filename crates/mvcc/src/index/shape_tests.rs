@@ -58,7 +58,7 @@ impl Shape {
 }
 
 #[test]
-fn a_leaf_is_split_for_its_keys_or_for_their_bytes_unless_it_has_only_one() {
+fn leaf_splits_on_key_count_or_bytes_unless_single_key() {
     for (keys, bytes, is_split) in [
         (6, 1, false),
         (7, 1, true),
@@ -72,7 +72,7 @@ fn a_leaf_is_split_for_its_keys_or_for_their_bytes_unless_it_has_only_one() {
 }
 
 #[test]
-fn two_leaves_are_merged_if_they_fill_at_most_half_of_one() {
+fn leaves_merge_when_combined_size_is_at_most_half() {
     for (left, right, bytes, is_merged) in
         [(1, 2, 1, true), (1, 3, 1, false), (1, 1, 8 << 10, true), (1, 1, (8 << 10) + 1, false)]
     {
@@ -82,7 +82,7 @@ fn two_leaves_are_merged_if_they_fill_at_most_half_of_one() {
 }
 
 #[test]
-fn an_inner_node_is_split_in_halves_for_its_children_or_for_the_bytes_of_its_separators() {
+fn inner_node_splits_on_child_count_or_separator_bytes() {
     for (bytes, max) in [(1, 6), (16 << 10, 5), (20_000, 4), (40_000, 3)] {
         let mut tree = Tree::default();
         let mut seen = Vec::new();
@@ -96,7 +96,7 @@ fn an_inner_node_is_split_in_halves_for_its_children_or_for_the_bytes_of_its_sep
 }
 
 #[test]
-fn a_sweep_leaves_no_node_that_is_too_large_and_no_level_that_is_useless() {
+fn sweep_leaves_no_oversized_node_or_redundant_level() {
     for (kept, bytes) in [(0, 1), (1, 1), (2, 1), (3, 1), (30, 1), (90, 1), (30, 20_000)] {
         let mut tree = build_tree(180, bytes);
         for nth in (0..180).filter(|nth| kept == 0 || nth % (180 / kept) != 0) {
@@ -111,7 +111,7 @@ fn a_sweep_leaves_no_node_that_is_too_large_and_no_level_that_is_useless() {
 }
 
 #[test]
-fn a_new_tree_has_space_in_each_node_and_finds_each_key() {
+fn bulk_built_tree_has_spare_capacity_and_finds_every_key() {
     for (keys, bytes, max) in (1..90).map(|keys| (keys, 1, 4)).chain([(9, 8 << 10, 2)]) {
         let tree = build_tree(keys, bytes);
         let Shape { leaves, inner } = Shape::from_tree(&tree);
@@ -122,7 +122,7 @@ fn a_new_tree_has_space_in_each_node_and_finds_each_key() {
 }
 
 #[test]
-fn the_root_knows_how_many_keys_have_something_to_prune() {
+fn root_counts_keys_with_prunable_history() {
     let mut tree = build_tree(20, 1);
     let mut main = 20;
     assert_eq!(tree.root.sums.dirty, 0);
@@ -141,7 +141,7 @@ fn the_root_knows_how_many_keys_have_something_to_prune() {
 }
 
 #[test]
-fn a_step_of_a_sweep_drops_at_most_one_chunk_of_a_key_with_many_changes() {
+fn sweep_step_drops_at_most_one_chunk_of_long_key_history() {
     let mut written = Tree::default();
     let mut builder = Builder::default();
     for nth in 0..100 {
@@ -161,7 +161,7 @@ fn a_step_of_a_sweep_drops_at_most_one_chunk_of_a_key_with_many_changes() {
 }
 
 #[test]
-fn a_node_and_its_copy_remember_the_counts_of_the_last_revisions() {
+fn count_cache_and_its_clone_keep_latest_revisions() {
     let counts = CountCache::default();
     assert_eq!(counts.get(0), None);
     for main in [5, 6, 7, 7] {
@@ -171,7 +171,7 @@ fn a_node_and_its_copy_remember_the_counts_of_the_last_revisions() {
 }
 
 #[test]
-fn a_full_list_grows_by_an_eighth() {
+fn full_list_grows_by_one_eighth() {
     for (len, capacity) in [(79, 80), (80, 90)] {
         let mut list = Vec::with_capacity(80);
         list.resize(len, 0_u8);

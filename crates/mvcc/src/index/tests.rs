@@ -146,7 +146,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 150, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn tree_finds_and_counts_as_a_map_of_all_changes(steps in prop::collection::vec(step(), 1..600)) {
+    fn tree_lookups_and_counts_match_model(steps in prop::collection::vec(step(), 1..600)) {
         let mut tree = Tree::default();
         let mut model = Model::new();
         let mut main = 1;
@@ -233,7 +233,7 @@ fn tree_shrinks_when_its_keys_are_deleted_and_swept() {
 }
 
 #[test]
-fn counts_at_an_old_revision_stay_true_when_nodes_merge() {
+fn counts_at_old_revision_survive_node_merges() {
     let mut tree = Tree::default();
     let name = |nth: i64| format!("{nth:06}").into_bytes();
     for nth in 0..1000 {

@@ -52,7 +52,7 @@ fn check_branch(ops: &[RequestOp], expected: Result<(), Error>) {
 const REFUSED: Result<(), Error> = Err(Error::DuplicateKey);
 
 #[test]
-fn one_branch_puts_a_key_once() {
+fn duplicate_put_in_one_branch_is_rejected() {
     check_branch(&[put("k"), put("k")], REFUSED);
     check_branch(&[put("k"), put("l")], Ok(()));
     check_branch(&[put("k"), nested(&[put("k")], &[])], REFUSED);
@@ -60,14 +60,14 @@ fn one_branch_puts_a_key_once() {
 }
 
 #[test]
-fn both_branches_may_put_a_key() {
+fn both_branches_may_put_the_same_key() {
     assert_eq!(check::txn(&txn(&[put("k")], &[put("k")]), 128), Ok(()));
     check_branch(&[nested(&[put("k")], &[put("k")])], Ok(()));
     check_branch(&[nested(&[put("k")], &[put("k")]), put("k")], REFUSED);
 }
 
 #[test]
-fn put_and_delete_of_a_key_are_refused_in_either_order() {
+fn put_and_delete_of_same_key_are_rejected_in_either_order() {
     for end in ["", "l"] {
         check_branch(&[put("k"), delete("k", end)], REFUSED);
         check_branch(&[delete("k", end), put("k")], REFUSED);
@@ -88,19 +88,19 @@ fn deletes_may_overlap() {
 }
 
 #[test]
-fn nested_put_before_a_nested_delete_of_the_key_passes() {
+fn nested_put_before_nested_delete_of_same_key_is_allowed() {
     check_branch(&[nested(&[put("k")], &[]), nested(&[delete("k", "")], &[])], Ok(()));
 }
 
 #[test]
-fn delete_to_the_end_of_all_keys_escapes_the_check() {
+fn open_ended_delete_is_exempt_from_duplicate_key_check() {
     check_branch(&[delete("a", "\0"), put("a")], Ok(()));
     check_branch(&[put("b"), delete("a", "\0")], Ok(()));
     check_branch(&[delete("\0", "\0"), put("a")], Ok(()));
 }
 
 #[test]
-fn put_that_keeps_a_key_deleted_before_it_is_not_proposed() {
+fn put_ignoring_value_or_lease_after_delete_of_key_is_rejected() {
     const CRASHES: Result<(), Error> = Err(Error::KeyNotFound);
     for keep_value in [true, false] {
         let keep = |key| keep(key, keep_value);
@@ -117,7 +117,7 @@ fn put_that_keeps_a_key_deleted_before_it_is_not_proposed() {
 }
 
 #[test]
-fn operations_are_counted_by_the_longest_list_and_nested_ones_get_the_rest() {
+fn max_txn_ops_counts_longest_list_and_nested_txns_get_remainder() {
     let check = |txn: &TxnRequest, max| check::txn(txn, max);
     let puts = [put("a"), put("b"), put("c")];
     assert_eq!(check(&txn(&puts, &[]), 3), Ok(()));
@@ -132,7 +132,7 @@ fn operations_are_counted_by_the_longest_list_and_nested_ones_get_the_rest() {
 }
 
 #[test]
-fn requests_without_a_key_or_content_are_refused() {
+fn empty_key_or_empty_operation_is_rejected() {
     assert_eq!(check::put(&PutRequest::default()), Err(Error::EmptyKey));
     assert_eq!(check::delete_range(&DeleteRangeRequest::default()), Err(Error::EmptyKey));
     assert_eq!(check::range(&RangeRequest::default()), Err(Error::EmptyKey));
@@ -145,7 +145,7 @@ fn requests_without_a_key_or_content_are_refused() {
 }
 
 #[test]
-fn put_gives_a_value_or_keeps_it_and_so_for_the_lease() {
+fn put_rejects_value_with_ignore_value_and_lease_with_ignore_lease() {
     let put = PutRequest { key: "k".into(), ..PutRequest::default() };
     let value = PutRequest { ignore_value: true, value: "v".into(), ..put.clone() };
     assert_eq!(check::put(&value), Err(Error::ValueProvided));
@@ -154,7 +154,7 @@ fn put_gives_a_value_or_keeps_it_and_so_for_the_lease() {
 }
 
 #[test]
-fn sorts_that_do_not_exist_are_refused_and_streams_are_in_key_order() {
+fn invalid_sort_options_and_sorted_or_filtered_streams_are_rejected() {
     let range = RangeRequest { key: "k".into(), ..RangeRequest::default() };
     let sorted =
         |sort_order, sort_target| RangeRequest { sort_order, sort_target, ..range.clone() };
@@ -189,7 +189,7 @@ proptest! {
 
     /// A request that passes the checks never gets the errors that replace etcd's panics.
     #[test]
-    fn nothing_that_passes_the_checks_would_crash_etcd(
+    fn checked_txn_never_triggers_an_etcd_panic(
         puts in prop::collection::vec(requests::put(), 0..6),
         txn in requests::txn(),
     ) {

@@ -21,7 +21,7 @@ fn apply(rig: &mut Rig, txn: &TxnRequest) -> Result<(), Error> {
 }
 
 #[test]
-fn a_transaction_at_which_etcd_would_panic_changes_nothing() {
+fn txn_that_panics_etcd_fails_without_changes() {
     let mut rig = Rig::new();
     let unknown = RangeRequest { sort_target: 9, ..everything() };
     assert_eq!(rig.store.reader().range(&unknown).unwrap_err(), Error::UnknownSortTarget);
@@ -33,7 +33,7 @@ fn a_transaction_at_which_etcd_would_panic_changes_nothing() {
 }
 
 #[test]
-fn a_deleted_key_that_is_put_again_has_a_value_to_keep() {
+fn ignore_value_put_succeeds_after_delete_and_put() {
     let mut rig = Rig::new();
     rig.put("a", "old");
     let keep = Request::RequestPut(PutRequest { ignore_value: true, ..put("a", "") });
@@ -45,14 +45,14 @@ fn a_deleted_key_that_is_put_again_has_a_value_to_keep() {
 }
 
 #[test]
-fn a_reader_answers_nested_transactions_that_only_read() {
+fn reader_executes_nested_read_only_txn() {
     let nested = txn(vec![Request::RequestTxn(txn(vec![Request::RequestRange(everything())]))]);
     let (reply, _) = Rig::new().store.reader().txn_read_only(&nested).unwrap();
     assert_eq!(reply.responses.len(), 1);
 }
 
 #[test]
-fn for_a_hash_a_key_does_not_exist_in_the_revision_that_deletes_it_and_puts_it_again() {
+fn hash_treats_key_deleted_and_put_in_same_revision_as_absent() {
     let has_key = |rig: &Rig| rig.store.reader().hash_now(&|| true).unwrap().unwrap().has_live_keys;
     let mut rig = Rig::new();
     rig.put("a", "");
@@ -67,7 +67,7 @@ fn for_a_hash_a_key_does_not_exist_in_the_revision_that_deletes_it_and_puts_it_a
 }
 
 #[test]
-fn the_hash_of_a_compaction_is_known_without_reading_storage() {
+fn compaction_hash_is_cached() {
     let mut rig = Rig::new();
     ["a", "b", "a"].into_iter().for_each(|key| rig.put(key, ""));
     let hash = rig.store.compact(3).unwrap().run(&|| true).unwrap().unwrap();
@@ -78,7 +78,7 @@ fn the_hash_of_a_compaction_is_known_without_reading_storage() {
 }
 
 #[test]
-fn a_reader_counts_and_lists_the_keys_of_a_range() {
+fn reader_counts_and_lists_keys_in_range() {
     let mut rig = Rig::new();
     ["a", "b", "c", "d", "e"].into_iter().for_each(|key| rig.put(key, ""));
     rig.delete("c");
@@ -89,7 +89,7 @@ fn a_reader_counts_and_lists_the_keys_of_a_range() {
 }
 
 #[test]
-fn the_memory_of_records_and_of_an_index_is_estimated_from_their_bytes() {
+fn record_and_index_memory_estimates_scale_with_key_size() {
     let memory = |key: &'static str| {
         let mut rig = Rig::new();
         rig.put(key, "");
@@ -112,7 +112,7 @@ fn the_memory_of_records_and_of_an_index_is_estimated_from_their_bytes() {
 }
 
 #[test]
-fn a_record_and_a_compact_revision_are_checked_before_a_store_is_opened() {
+fn invalid_record_and_compact_revision_are_rejected() {
     let record = Record { tombstone: false, bytes: "no record".into() };
     assert!(record.check(Revision::start_of(2)).is_err());
     let opens = |revision| {
@@ -123,7 +123,7 @@ fn a_record_and_a_compact_revision_are_checked_before_a_store_is_opened() {
 }
 
 #[test]
-fn only_a_small_transaction_is_answered_at_once() {
+fn txn_if_small_serves_only_small_transactions() {
     let mut rig = Rig::new();
     rig.put("a", "a value that is longer than the fifty bytes which the reader may need");
     rig.put("b", "");
@@ -150,7 +150,7 @@ fn only_a_small_transaction_is_answered_at_once() {
 }
 
 #[test]
-fn one_key_decides_a_large_compare_of_a_write_whichever_thread_reads_it() {
+fn parallel_range_compare_fails_on_any_single_key() {
     let mut rig = Rig::new();
     let keys = 1000..2000;
     keys.clone().for_each(|key| rig.put(key.to_string(), key.to_string()));

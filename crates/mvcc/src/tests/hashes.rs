@@ -10,7 +10,7 @@ use super::specs::put;
 use crate::{CurrentHash, Error, KvHash};
 
 #[test]
-fn hashes_around_odd_compactions_are_those_of_etcd() {
+fn edge_case_compaction_hashes_match_etcd() {
     // These hashes come from etcd 3.7.1, after the same steps.
     let hash = |rig: &Rig, revision| rig.store.reader().hash_kv(revision).unwrap().0;
     let expect = |hash, compact_revision, revision| KvHash { hash, compact_revision, revision };
@@ -48,7 +48,7 @@ fn hashes_around_odd_compactions_are_those_of_etcd() {
 }
 
 #[test]
-fn keys_deleted_and_put_again_in_the_hashed_revision_keep_nothing() {
+fn hash_of_key_deleted_and_put_in_same_revision_matches_etcd() {
     // This hash comes from etcd 3.7.1. No key is retained at this revision, so etcd applies no filter and also hashes
     // the first put of `a`.
     let mut rig = Rig::new();
@@ -66,7 +66,7 @@ fn keys_deleted_and_put_again_in_the_hashed_revision_keep_nothing() {
 }
 
 #[test]
-fn a_key_deleted_and_put_twice_in_the_hashed_revision_keeps_nothing() {
+fn hash_sees_no_live_key_after_delete_and_two_puts_in_one_revision() {
     let mut rig = Rig::new();
     rig.put("a", "1");
     rig.compact(2);
@@ -79,7 +79,7 @@ fn a_key_deleted_and_put_twice_in_the_hashed_revision_keeps_nothing() {
 }
 
 #[test]
-fn hash_of_a_compaction_is_not_kept_when_the_one_before_was_interrupted() {
+fn compaction_hash_is_not_cached_if_previous_compaction_is_unfinished() {
     let mut rig = Rig::new();
     for value in ["1", "2", "3"] {
         rig.put("k", value);
@@ -93,7 +93,7 @@ fn hash_of_a_compaction_is_not_kept_when_the_one_before_was_interrupted() {
 }
 
 #[test]
-fn a_hash_that_is_given_up_is_neither_answered_nor_kept() {
+fn canceled_hash_is_neither_returned_nor_cached() {
     let mut rig = Rig::new();
     rig.txn((0..3000).map(|nth| Request::RequestPut(put(format!("{nth}"), "v"))).collect())
         .unwrap();
@@ -107,7 +107,7 @@ fn a_hash_that_is_given_up_is_neither_answered_nor_kept() {
 }
 
 #[test]
-fn the_hash_of_a_compaction_reads_only_near_the_records_that_have_changed() {
+fn compaction_hash_reads_only_near_changed_records() {
     let mut rig = Rig::new();
     for key in 0..1000 {
         rig.put(format!("key {key}"), "first");

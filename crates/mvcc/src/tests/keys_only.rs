@@ -7,7 +7,7 @@ use super::fake::Rig;
 use super::specs::{everything, put, range, txn};
 
 #[test]
-fn only_returned_keys_with_a_lease_are_read_and_they_count_whole() {
+fn keys_only_reads_only_leased_records_and_counts_their_full_size() {
     let mut rig = Rig::new();
     rig.leases.granted.insert(-7);
     rig.put("a", vec![0; 1000]);

@@ -44,7 +44,7 @@ fn large(reader: &Reader, request: &RangeRequest) -> LargeRange {
 }
 
 #[test]
-fn only_one_key_a_count_or_a_page_of_the_current_revision_is_answered_at_once() {
+fn range_if_small_serves_only_single_key_count_or_current_page() {
     // In tests, `PAGE_MAX` is three keys.
     let reader = with_keys(10).store.reader();
     let three = RangeRequest { key: "000".into(), range_end: "003".into(), ..everything() };
@@ -63,7 +63,7 @@ fn only_one_key_a_count_or_a_page_of_the_current_revision_is_answered_at_once() 
 }
 
 #[test]
-fn an_answer_with_too_many_bytes_is_not_given_at_once() {
+fn range_if_small_declines_oversized_response() {
     let reader = with_keys(2).store.reader();
     let bytes = bytes_of(&reader, &everything());
     let is_served = |bytes_max| reader.range_if_small(&everything(), bytes_max).unwrap().is_some();
@@ -74,7 +74,7 @@ fn an_answer_with_too_many_bytes_is_not_given_at_once() {
 }
 
 #[test]
-fn a_window_has_as_many_records_as_fit_and_at_least_one() {
+fn window_fills_byte_limit_with_at_least_one_record() {
     let reader = with_keys(10).store.reader();
     let one = bytes_of(&reader, &first(1));
     for (bytes_max, expected) in
@@ -100,7 +100,7 @@ fn a_window_has_as_many_records_as_fit_and_at_least_one() {
 #[should_panic(
     expected = "record 3/0 is named by the key index but neither in memory nor in storage"
 )]
-fn a_window_is_not_given_with_a_hole_where_storage_has_lost_its_last_record() {
+fn window_panics_when_its_last_record_is_missing() {
     let mut rig = with_keys(2);
     rig.flush(8);
     rig.records.rows.lock().pop_last();
@@ -131,7 +131,7 @@ impl Records for Sequential {
 }
 
 #[test]
-fn a_window_is_read_in_the_order_of_storage_and_says_if_its_records_are_far_apart() {
+fn window_reads_in_storage_order_and_detects_scattered_records() {
     assert!(FakeRecords::default().scan_gap_max() >= 1);
     // A reader may scan twelve records to find three.
     for (others, is_scattered) in [(4, false), (5, false), (6, true), (9, true)] {
@@ -153,7 +153,7 @@ fn a_window_is_read_in_the_order_of_storage_and_says_if_its_records_are_far_apar
 }
 
 #[test]
-fn the_size_of_a_whole_message_decides_how_many_keys_the_next_chunk_has() {
+fn stream_chunk_size_adapts_to_encoded_response_size() {
     let mut rig = with_keys(200);
     let keys = |reader: &Reader, target| {
         let mut stream = reader.range_stream(&everything(), target).unwrap();
@@ -174,7 +174,7 @@ fn the_size_of_a_whole_message_decides_how_many_keys_the_next_chunk_has() {
 }
 
 #[test]
-fn a_chunk_ends_early_when_it_has_more_than_twice_the_wanted_size() {
+fn stream_chunk_ends_early_above_twice_target_size() {
     let reader = with_keys(10).store.reader();
     let mut stream = reader.range_stream(&everything(), bytes_of(&reader, &first(1))).unwrap();
     // In tests, a chunk can end after every second key.
@@ -182,7 +182,7 @@ fn a_chunk_ends_early_when_it_has_more_than_twice_the_wanted_size() {
 }
 
 #[test]
-fn a_hash_asks_once_for_1024_records_whether_it_is_still_wanted() {
+fn hash_checks_for_cancellation_every_1024_records() {
     let mut rig = Rig::new();
     (0..2100).for_each(|_| rig.put("key", ""));
     for (calls_allowed, expected_calls) in [(9, 3), (1, 2)] {
@@ -221,7 +221,7 @@ impl Leases for Reading {
 }
 
 #[test]
-fn readers_do_not_wait_while_many_keys_are_deleted() {
+fn large_delete_does_not_block_readers() {
     let RangeRequest { key, range_end, .. } = everything();
     let all = DeleteRangeRequest { key, range_end, prev_kv: false };
     for is_txn in [false, true] {

@@ -16,7 +16,7 @@ fn write(key: &'static str) -> Request {
 
 /// etcd issue 18667. The members have pruned different records, and only one of them responds to a client.
 #[test]
-fn transaction_that_writes_and_reads_a_compacted_revision_writes_on_no_member() {
+fn txn_reading_compacted_revision_writes_on_no_member() {
     let read = |revision| {
         Request::RequestRange(RangeRequest { key: "a".into(), revision, ..Default::default() })
     };
@@ -43,7 +43,7 @@ fn transaction_that_writes_and_reads_a_compacted_revision_writes_on_no_member() 
 
 /// etcd issue 17247.
 #[test]
-fn nested_transactions_run_once_and_give_each_event_once() {
+fn nested_transactions_run_once_and_emit_each_event_once() {
     let mut rig = Rig::new();
     let nested = |requests| Request::RequestTxn(txn(requests));
     let inner = nested(vec![write("b"), nested(vec![write("c")]), write("d")]);

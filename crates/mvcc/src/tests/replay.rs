@@ -235,7 +235,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: etched_fuzz::gate_or_all(400, 1200), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn store_answers_as_the_model_that_keeps_every_revision(
+    fn store_matches_full_history_model(
         steps in prop::collection::vec(step(), 1..90),
         one_key in prop::bool::weighted(0.3),
     ) {

@@ -44,7 +44,7 @@ fn open(rig: &Rig, saved: &FakeIndex) -> Result<Option<(Store, Vec<Attachment>)>
 }
 
 #[test]
-fn a_block_has_the_bytes_that_the_format_names() {
+fn saved_index_block_matches_documented_format() {
     let changes: [&[u8]; 5] = [
         &[0, 2, b'a', b'b', 2, 0, 1, 0, 11, 0, 0, 0, 0, 0, 0, 0, 0],
         &[2, 0, 3, 0, 2, 1, 11, 9, 0, 0, 0, 0, 0, 0, 0],
@@ -56,7 +56,7 @@ fn a_block_has_the_bytes_that_the_format_names() {
 }
 
 #[test]
-fn a_key_stays_deleted_when_its_tombstone_came_and_went_after_the_save() {
+fn key_stays_deleted_when_tombstone_is_compacted_after_index_save() {
     for block_bytes in [1, 20, 1000] {
         let mut rig = sample_store();
         let mut saved = save(&rig, block_bytes);
@@ -73,7 +73,7 @@ fn a_key_stays_deleted_when_its_tombstone_came_and_went_after_the_save() {
 }
 
 #[test]
-fn an_index_that_lacks_records_of_storage_is_not_used() {
+fn saved_index_missing_stored_records_is_ignored() {
     let mut rig = sample_store();
     drop(rig.store.compact(6).unwrap());
     assert!(!rig.sweep(100).unwrap().dropped.is_empty());
@@ -81,7 +81,7 @@ fn an_index_that_lacks_records_of_storage_is_not_used() {
 }
 
 #[test]
-fn a_block_with_any_wrong_byte_causes_no_panic() {
+fn corrupt_index_block_causes_no_panic() {
     let rig = sample_store();
     let mut saved = save(&rig, 20);
     let whole = saved.blocks.clone();
@@ -112,7 +112,7 @@ fn sizes_from_index(store: &Store, stored: &[RecordSize]) -> Option<Vec<RecordSi
 }
 
 #[test]
-fn the_index_has_the_sizes_of_stored_records_until_a_compaction_drops_one() {
+fn index_reports_record_sizes_only_while_it_matches_storage() {
     let mut rig = sample_store();
     let before = stored_sizes(&rig);
     put(&mut rig, "a", 0);
@@ -128,7 +128,7 @@ fn the_index_has_the_sizes_of_stored_records_until_a_compaction_drops_one() {
 }
 
 #[test]
-fn unusual_records_of_a_restore_have_their_stored_sizes() {
+fn index_reports_stored_sizes_of_unusual_restored_records() {
     let rig = sample_store();
     let with_revision = Record { tombstone: true, bytes: Bytes::from_static(b"\x0a\x01b\x18\x07") };
     let empty = Record { tombstone: false, bytes: Bytes::new() };

@@ -69,7 +69,7 @@ impl Rig {
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "the test needs concurrent readers")]
-fn readers_see_whole_transactions_while_the_writer_goes_on() {
+fn concurrent_readers_see_whole_transactions() {
     let mut rig = Rig::new();
     let reader = rig.store.reader();
     let done = AtomicBool::new(false);
@@ -110,7 +110,7 @@ fn readers_see_whole_transactions_while_the_writer_goes_on() {
 }
 
 #[test]
-fn sweeping_waits_for_a_reader_below_the_compact_revision_and_for_the_hash() {
+fn sweep_waits_for_hash_and_readers_below_compact_revision() {
     let mut rig = Rig::new();
     for value in ["1", "2", "3"] {
         rig.put("k", value);
@@ -147,7 +147,7 @@ fn sweeping_waits_for_a_reader_below_the_compact_revision_and_for_the_hash() {
 }
 
 #[test]
-fn every_prefix_of_what_is_dropped_leaves_the_same_keys() {
+fn partial_removal_of_compacted_records_keeps_keys_after_reopen() {
     let mut rig = Rig::new();
     for round in 0..3 {
         for key in ["a", "b", "c", "d", "e", "f", "g", "h"] {
@@ -177,7 +177,7 @@ fn every_prefix_of_what_is_dropped_leaves_the_same_keys() {
 }
 
 #[test]
-fn a_raised_revision_is_hashed_and_seen_by_nobody() {
+fn revision_bump_record_is_hashed_but_invisible_to_ranges() {
     let mut rig = Rig::new();
     rig.put("a", "1");
     rig.put("a", "2");
@@ -200,7 +200,7 @@ fn a_raised_revision_is_hashed_and_seen_by_nobody() {
 }
 
 #[test]
-fn key_deleted_and_put_again_in_the_compacted_revision_stays() {
+fn key_deleted_and_put_in_compacted_revision_survives() {
     // etcd treats the deletion as the key's last change, removes the put, and exits on the next read of the key. See
     // decision 0044.
     let mut rig = Rig::new();
@@ -215,7 +215,7 @@ fn key_deleted_and_put_again_in_the_compacted_revision_stays() {
 }
 
 #[test]
-fn an_etcd_is_compacted_below_a_revision_that_puts_what_it_deletes() {
+fn safe_compact_revision_avoids_revisions_that_delete_and_put_a_key() {
     let mut rig = Rig::new();
     rig.put("a", "1");
     rig.put("b", "1");
@@ -238,7 +238,7 @@ fn an_etcd_is_compacted_below_a_revision_that_puts_what_it_deletes() {
 }
 
 #[test]
-fn write_that_nobody_waits_for_reads_no_old_record() {
+fn minimal_response_mode_skips_reading_prev_kv() {
     let mut rig = Rig::new();
     rig.put("k", "1");
     rig.flush(8);
@@ -252,7 +252,7 @@ fn write_that_nobody_waits_for_reads_no_old_record() {
 }
 
 #[test]
-fn storage_that_cannot_be_read_is_an_error_and_no_shorter_answer() {
+fn storage_read_failure_returns_error_not_partial_result() {
     let mut rig = Rig::new();
     rig.put("a", "1");
     rig.flush(8);
@@ -273,7 +273,7 @@ fn storage_that_cannot_be_read_is_an_error_and_no_shorter_answer() {
 #[should_panic(
     expected = "record 2/0 is named by the key index but neither in memory nor in storage"
 )]
-fn record_that_is_lost_stops_the_process() {
+fn missing_record_panics() {
     let mut rig = Rig::new();
     rig.put("k", "v");
     rig.flush(8);
@@ -282,7 +282,7 @@ fn record_that_is_lost_stops_the_process() {
 }
 
 #[test]
-fn bytes_that_are_no_record_are_told_at_start() {
+fn open_rejects_undecodable_record() {
     let rig = Rig::new();
     let record = Record { tombstone: false, bytes: Bytes::from_static(b"\xff\xff") };
     rig.records.rows.lock().insert(Revision::start_of(2), record);
@@ -303,7 +303,7 @@ fn open_error(revision: Revision, kv: &KeyValue) -> String {
 }
 
 #[test]
-fn records_that_no_write_makes_are_told_at_start() {
+fn open_rejects_inconsistent_records() {
     let put = |create_revision, mod_revision, version| KeyValue {
         key: "k".into(),
         create_revision,
@@ -338,7 +338,7 @@ fn records_that_no_write_makes_are_told_at_start() {
 }
 
 #[test]
-fn a_compaction_at_a_revision_that_no_store_reaches_is_told_at_start() {
+fn open_rejects_out_of_range_compact_revision() {
     for compact_revision in [Revision::MAIN_MAX + 1, i64::MAX] {
         for (scheduled, finished) in
             [(Some(compact_revision), None), (Some(3), Some(compact_revision))]
@@ -353,7 +353,7 @@ fn a_compaction_at_a_revision_that_no_store_reaches_is_told_at_start() {
 
 /// etcd issue 17780.
 #[test]
-fn revision_is_never_below_a_compaction_that_was_scheduled() {
+fn current_revision_is_never_below_scheduled_compaction() {
     // The compaction may have removed every record, because the last write was a deletion.
     let rig = Rig::new();
     let compact = CompactState { scheduled: Some(9), finished: Some(4) };
@@ -364,7 +364,7 @@ fn revision_is_never_below_a_compaction_that_was_scheduled() {
 }
 
 #[test]
-fn stream_sizes_its_chunks_as_etcd() {
+fn stream_chunk_sizes_match_etcd() {
     let mut rig = Rig::new();
     for nth in 0..100 {
         rig.put(format!("{nth:03}"), vec![b'v'; 100]);
@@ -403,7 +403,7 @@ fn stream_ends_when_its_revision_is_compacted() {
 }
 
 #[test]
-fn refused_transaction_changes_nothing() {
+fn rejected_transaction_changes_nothing() {
     let mut rig = Rig::new();
     rig.leases.granted.insert(1);
     rig.store
@@ -423,7 +423,7 @@ fn refused_transaction_changes_nothing() {
 }
 
 #[test]
-fn changes_and_events_are_handed_out_once_and_in_order() {
+fn changes_and_events_are_taken_once_and_in_order() {
     let mut rig = Rig::new();
     rig.put("a", "1");
     rig.put("b", "2");
@@ -446,7 +446,7 @@ fn changes_and_events_are_handed_out_once_and_in_order() {
 }
 
 #[test]
-fn a_large_answer_keeps_its_revision_readable_until_it_is_unpinned() {
+fn large_range_pins_its_revision_against_compaction() {
     let mut rig = Rig::new();
     for nth in 0..20 {
         rig.put(format!("k{nth:02}"), "old");
@@ -471,7 +471,7 @@ fn a_large_answer_keeps_its_revision_readable_until_it_is_unpinned() {
 }
 
 #[test]
-fn large_answers_release_compactions_on_at_most_two_frozen_copies() {
+fn large_ranges_unblock_compaction_using_at_most_two_frozen_copies() {
     let mut rig = Rig::new();
     let mut paused = Vec::new();
     rig.put("stored", "old");

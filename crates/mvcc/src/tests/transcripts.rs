@@ -199,11 +199,11 @@ fn check_transcript(transcript: &str) {
 }
 
 #[test]
-fn answers_and_hashes_are_those_of_etcd_in_a_first_history() {
+fn responses_and_hashes_match_first_etcd_transcript() {
     check_transcript(include_str!("transcripts/first.txt"));
 }
 
 #[test]
-fn answers_and_hashes_are_those_of_etcd_in_a_second_history() {
+fn responses_and_hashes_match_second_etcd_transcript() {
     check_transcript(include_str!("transcripts/second.txt"));
 }

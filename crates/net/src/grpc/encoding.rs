@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_readable_in_its_header_and_nothing_breaks_out_of_it() {
+    fn grpc_message_header_is_percent_encoded() {
         assert_eq!(percent_encode("etcdserver: a b"), "etcdserver: a b");
         assert_eq!(percent_encode("100%\r\nx: \u{e9}"), "100%25%0D%0Ax: %C3%A9");
     }

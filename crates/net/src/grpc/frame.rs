@@ -348,7 +348,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bomb_is_refused_at_the_limit() {
+    fn gzip_bomb_is_rejected_at_the_size_limit() {
         let zeros =
             etched_proto::mvccpb::KeyValue { value: vec![0; 1 << 20].into(), ..Default::default() };
         let bomb = frame(&zeros).gzip().expect("compressing in memory cannot fail").into_bytes();

@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_usual_head_passes() {
+    fn typical_headers_are_accepted() {
         assert_eq!(
             refused(&[("grpc-timeout", "10S"), ("x-trace-bin", "AAE="), ("y-bin", "AAE")]),
             None
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_is_a_short_number_and_a_unit() {
+    fn grpc_timeout_is_at_most_eight_digits_and_a_unit() {
         let reason =
             |value| refused(&[("grpc-timeout", value)]).expect("the timeout is rejected").1;
         assert!(reason("100").ends_with("transport: timeout unit is not recognized: \"100\""));
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_that_is_written_is_read_as_at_least_as_long() {
+    fn formatted_timeout_is_rounded_up() {
         for (nanos, text) in [(1, "1n"), (99_999_999, "99999999n"), (100_000_001, "100001u")] {
             assert_eq!(format_timeout(Duration::from_nanos(nanos)), text);
         }
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn binary_metadata_is_base64() {
+    fn binary_metadata_must_be_base64() {
         let expected = "malformed binary metadata \"!!!\" in header \"x-foo-bin\": illegal base64 \
                         data at input byte 0";
         assert_eq!(refused(&[("x-foo-bin", "!!!")]), Some((400, expected.to_owned())));
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn only_post_and_only_grpc() {
+    fn only_post_with_a_grpc_content_type_is_accepted() {
         let get = request(Method::GET, &[]);
         let code = GrpcHeaders::new(&get).check(false).expect_err("the timeout is rejected").0;
         assert_eq!(code, StatusCode::METHOD_NOT_ALLOWED);
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_repeated_field_the_first_counts_and_of_timeouts_the_last() {
+    fn first_repeated_header_wins_except_for_grpc_timeout() {
         let request = request(
             Method::POST,
             &[

@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_path_finds_its_method() {
+    fn every_path_resolves_to_its_method() {
         for (method, service, name, _) in METHODS {
             let parsed = Method::from_path(&format!("/{service}/{name}")).expect("a known path");
             assert_eq!(parsed, *method);
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_paths_are_told_apart() {
+    fn unknown_service_method_and_malformed_path_have_distinct_errors() {
         let message =
             |path| Method::from_path(path).expect_err("the path is unknown").message().to_owned();
         assert_eq!(

@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_counts_in_every_bucket_that_it_fits_into() {
+    fn handling_time_histogram_is_cumulative() {
         let methods = MethodCounters::new();
         methods.handled(Method::Put, Code::Ok, Some(Duration::from_millis(25)));
         methods.handled(Method::Put, Code::Ok, Some(Duration::from_secs(11)));
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn handling_times_are_left_out_unless_wanted() {
+    fn handling_time_histogram_is_omitted_unless_enabled() {
         let mut text = String::new();
         MethodCounters::new().render(&mut text, false);
         assert!(text.contains("grpc_server_started_total{") && !text.contains("handling"));

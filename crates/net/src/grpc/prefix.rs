@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_split_off_only_when_it_is_complete() {
+    fn message_is_split_off_only_when_complete() {
         let frame = with_prefix(b"ab");
         let mut buffer = BytesMut::new();
         for &byte in &frame {
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_may_end_between_messages_only() {
+    fn position_is_at_a_boundary_only_between_messages() {
         let ends_at_boundary = |parts: &[&[u8]]| {
             let mut position = MessagePosition::default();
             for part in parts {

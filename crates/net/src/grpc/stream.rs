@@ -113,7 +113,7 @@ mod tests {
     use crate::grpc::{frame, push_frame};
 
     #[test]
-    fn every_message_of_a_chunk_is_compressed_by_itself() {
+    fn each_message_in_a_chunk_is_compressed_separately() {
         let key_value = |key: &'static [u8]| KeyValue { key: key.into(), ..Default::default() };
         let mut chunk = BytesMut::new();
         push_frame(&key_value(b"a"), &mut chunk);

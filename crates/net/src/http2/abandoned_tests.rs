@@ -78,12 +78,12 @@ fn updates_after_reset(messages: usize) -> Vec<(u32, u32)> {
 }
 
 #[test]
-fn no_window_update_follows_the_reset_of_its_stream() {
+fn no_window_update_is_sent_after_a_stream_reset() {
     assert_eq!(updates_after_reset(0), []);
 }
 
 #[test]
-fn late_messages_neither_close_the_connection_nor_use_up_its_window() {
+fn data_after_a_reset_neither_closes_the_connection_nor_leaks_its_window() {
     const MESSAGES: usize = 100_000;
     let updates = updates_after_reset(MESSAGES);
     let refunded: u32 =

@@ -19,7 +19,7 @@ fn filtered(filter: &mut Filter, bytes: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_ping_for_the_window_waits_until_enough_was_written() {
+fn bdp_ping_is_held_until_enough_bytes_are_written() {
     let mut filter = connected();
     for _ in 0..2 {
         assert_eq!(filtered(&mut filter, &[WINDOW_UPDATE, FRAME].concat()), WINDOW_UPDATE);
@@ -32,7 +32,7 @@ fn a_ping_for_the_window_waits_until_enough_was_written() {
 }
 
 #[test]
-fn a_ping_for_the_window_does_not_wait_during_a_large_answer() {
+fn bdp_ping_is_not_held_during_a_large_response() {
     let mut filter = connected();
     for _ in 0..2 {
         filter.bdp_ping.on_write(WRITTEN_BYTES_MIN);
@@ -42,7 +42,7 @@ fn a_ping_for_the_window_does_not_wait_during_a_large_answer() {
 }
 
 #[test]
-fn other_pings_never_wait_and_all_stay_in_order_in_whatever_pieces_they_come() {
+fn keepalive_pings_are_not_held_and_ping_order_is_preserved() {
     let sent = [KEEPALIVE, FRAME, FRAME, KEEPALIVE].concat();
     for size in 1..=sent.len() {
         let mut filter = connected();

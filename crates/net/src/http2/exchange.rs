@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_whose_time_is_over_is_told_so() {
+    fn deadline_exceeded_resets_the_stream_with_cancel() {
         let trailers = |status| crate::grpc::trailers(&status);
         assert_eq!(reset_reason(&trailers(crate::grpc::deadline_exceeded())), Reason::CANCEL);
         assert_eq!(

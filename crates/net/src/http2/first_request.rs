@@ -45,7 +45,7 @@ mod tests {
     const REQUEST: &[u8] = b"\0\0\x01\x01\x05\0\0\0\x01\x82";
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_request_ends_the_wait_and_no_byte_is_lost() {
+    async fn first_request_waits_for_headers_and_loses_no_bytes() {
         let (mut client, server) = tokio::io::duplex(1024);
         let mut socket = BufferedSocket::new(server);
         let sent = [PREFACE, SETTINGS, REQUEST].concat();
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_leaves_or_sends_too_much_is_dropped() {
+    async fn client_that_disconnects_or_floods_before_a_request_is_dropped() {
         let too_many = [SETTINGS.repeat(300), REQUEST.to_vec()].concat();
         for frames in [SETTINGS, &too_many, b"\xff\xff\xff\x04\0\0\0\0\0"] {
             let sent = [PREFACE, frames].concat();

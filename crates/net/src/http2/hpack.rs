@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_client_has_pushed_out_of_its_table_takes_no_memory() {
+    fn evicted_table_entries_use_bounded_memory() {
         let empty_fields = [0x40, 0, 0].repeat(1000);
         // A name of 4,000 letters, then the same name a thousand times.
         let mut long_names = vec![0x40, 0x7f, 0xa1, 0x1e];

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn the_examples_of_the_standard_are_read() {
+    fn rfc_7541_examples_are_decoded() {
         let code = [0xf1, 0xe3, 0xc2, 0xe5, 0xf2, 0x3a, 0x6b, 0xa0, 0xab, 0x90, 0xf4, 0xff];
         assert_eq!(decoded(&code).as_deref(), Some(&b"www.example.com"[..]));
         let code = [0x25, 0xa8, 0x49, 0xe9, 0x5b, 0xb8, 0xe8, 0xb4, 0xbf];
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_end_with_ones_or_holds_the_end_is_no_string() {
+    fn invalid_padding_and_eos_are_rejected() {
         assert_eq!(decoded(&[0x00]), None, "a digit and three bits");
         assert_eq!(decoded(&[0xff]), None, "eight bits of padding");
         assert_eq!(decoded(&[0xff, 0xff, 0xff, 0xff]), None, "the EOS symbol");

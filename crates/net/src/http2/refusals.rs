@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused_is_found_wherever_a_write_ends() {
+    fn error_frames_are_detected_across_write_boundaries() {
         let written = [
             frame(0, 1, b"data that says nothing"),
             frame(RST_STREAM, 1, &[0, 0, 0, 8]),

@@ -24,7 +24,7 @@ fn with_paused_clock(test: impl Future<Output = ()>) {
 }
 
 #[test]
-fn a_client_that_neither_reads_nor_answers_a_ping_is_given_up() {
+fn client_that_neither_reads_nor_acks_pings_is_disconnected() {
     with_paused_clock(async {
         let (server_socket, mut client) = tokio::io::duplex(UNREAD_MAX);
         let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
@@ -39,7 +39,7 @@ fn a_client_that_neither_reads_nor_answers_a_ping_is_given_up() {
 }
 
 #[test]
-fn a_client_that_has_said_nothing_does_not_hold_up_the_end() {
+fn silent_client_does_not_delay_graceful_shutdown() {
     with_paused_clock(async {
         let (server_socket, _client) = tokio::io::duplex(1024);
         let response = |_| pending::<Response<Body>>();

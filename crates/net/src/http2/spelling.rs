@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_escaped_is_shown_as_it_was() {
+    fn escaped_paths_and_methods_round_trip() {
         for text in ["etcdserverpb.KV/Range", "", "?", "/a b#c", "%41", "\u{e9}"] {
             let escaped = escape_path(text.as_bytes());
             assert_eq!(unescape_path(&escaped), text);

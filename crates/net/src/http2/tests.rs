@@ -137,7 +137,7 @@ fn hosts(bytes: &[u8]) -> Vec<String> {
 }
 
 #[test]
-fn an_odd_authority_becomes_the_host_also_where_the_table_has_it() {
+fn invalid_authority_is_moved_to_host_even_when_hpack_indexed() {
     for unusual in ["#initially=[http://a:1]", "a:1,b:2", "%2Ftmp%2Fsocket", ""] {
         let bytes = [
             frame(1, 5, 1, &call(unusual)),
@@ -157,7 +157,7 @@ fn an_odd_authority_becomes_the_host_also_where_the_table_has_it() {
 }
 
 #[test]
-fn a_wrong_order_with_an_odd_authority_is_refused_and_the_connection_goes_on() {
+fn misordered_headers_with_an_invalid_authority_fail_only_their_stream() {
     let unusual = &b"\x01\x03a,b"[..];
     let path = &b"\x84"[..];
     let host = &b"\0\x04host\x01x"[..];
@@ -170,7 +170,7 @@ fn a_wrong_order_with_an_odd_authority_is_refused_and_the_connection_goes_on() {
 }
 
 #[test]
-fn headers_may_have_as_many_frames_as_the_library_takes() {
+fn continuation_frame_limit_matches_h2() {
     for (empty, expected) in [(80, &["a,b"][..]), (81, &[])] {
         let frames = [frame(1, 1, 1, &call("a,b")), frame(9, 0, 1, b"").repeat(empty)];
         let bytes = [frames.concat(), frame(9, 4, 1, b"")].concat();
@@ -179,7 +179,7 @@ fn headers_may_have_as_many_frames_as_the_library_takes() {
 }
 
 #[test]
-fn an_odd_authority_is_found_in_frames_of_every_form() {
+fn invalid_authority_is_found_in_padded_and_continued_frames() {
     let block = call("a,b");
     for at in 0..block.len() {
         let (first, rest) = block.split_at(at);
@@ -196,7 +196,7 @@ fn an_odd_authority_is_found_in_frames_of_every_form() {
 }
 
 #[test]
-fn the_host_that_a_client_names_beside_an_odd_authority_does_not_count() {
+fn nonempty_invalid_authority_overrides_the_host_header() {
     let block = [call("a,b"), field(NOT_INDEXED, "host", "other")].concat();
     assert_eq!(hosts(&pass(&frame(1, 5, 1, &block), 100)), ["a,b"]);
     let block = [call(""), field(NOT_INDEXED, "host", "other")].concat();
@@ -208,7 +208,7 @@ fn the_host_that_a_client_names_beside_an_odd_authority_does_not_count() {
 }
 
 #[test]
-fn what_needs_no_change_passes_as_it_came() {
+fn valid_frames_pass_through_unchanged() {
     let data = frame(0, END_STREAM, 1, b"0123");
     let bytes = [PREFACE, &frame(4, 0, 0, b""), &frame(1, 4, 1, &call("a:1")), &data].concat();
     let mut out = Vec::new();
@@ -217,7 +217,7 @@ fn what_needs_no_change_passes_as_it_came() {
 }
 
 #[test]
-fn empty_frames_of_data_are_left_out_but_the_last() {
+fn empty_data_frames_are_dropped_unless_they_end_the_stream() {
     let empty = frame(0, 0, 1, b"");
     let last = frame(0, END_STREAM, 1, b"");
     let bytes = [&empty[..], &frame(0, 0, 1, b"ab"), &empty, &empty, &last].concat();
@@ -228,7 +228,7 @@ fn empty_frames_of_data_are_left_out_but_the_last() {
 }
 
 #[test]
-fn headers_that_no_client_may_send_are_not_held_back() {
+fn oversized_header_block_is_not_buffered() {
     let part = frame(9, 0, 1, &[0x83; 10]);
     let mut bytes = frame(1, 0, 1, &call("a,b"));
     (0..10_000).for_each(|_| bytes.extend_from_slice(&part));

@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_distant_sender_of_large_requests_with_a_permit_has_wide_windows() {
+    async fn wide_windows_need_high_latency_large_requests_and_a_permit() {
         assert_eq!(change(&mut after_request(None, ROUND_TRIP_MIN / 2, 2000).await), None);
         assert_eq!(change(&mut after_request(None, ROUND_TRIP_MIN, 1000).await), None);
         let mut windows = after_request(None, ROUND_TRIP_MIN, 2000).await;
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn many_requests_at_once_get_the_whole_window_and_stay_narrow() {
+    async fn many_concurrent_streams_get_the_full_connection_window_and_stay_narrow() {
         let mut windows = after_request(None, ROUND_TRIP_MIN, 2000).await;
         assert_eq!(change(&mut windows), Some(WIDE));
         assert_eq!((0..100).filter(|_| windows.on_open()).count(), 1);

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_confirmation_is_for_one_caller_and_expires_with_its_last_connection() {
+    fn confirmation_is_cached_per_caller_and_expires_after_its_last_connection() {
         let confirmed = ConfirmationCache::default();
         let now = Instant::now();
         drop(confirmed.insert(caller(1, "a"), now));

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_looked_up_when_the_answer_is_not_wanted() {
+    fn cancelled_lookup_is_skipped() {
         let system = |source| SystemResolver { source, is_wanted: &|| false };
         assert!(system(Source::Addresses).addresses("localhost").is_err());
         assert!(system(Source::AllNames).names([127, 0, 0, 1].into()).is_err());

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn look_ups_that_hang_keep_no_reads_waiting_and_are_few() {
+    fn hanging_lookups_are_bounded_and_do_not_block_the_blocking_pool() {
         let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build();
         runtime.expect("a runtime").block_on(async {
             let blocked = BlockedLookups::from((0..=LOOKUPS_MAX).map(address));
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn an_address_has_one_look_up_at_a_time_and_leaves_the_others_to_others() {
+    async fn each_address_runs_one_lookup_at_a_time_without_blocking_others() {
         let blocked = BlockedLookups::from((0..20).map(|_| address(1)));
         yield_to_tasks().await;
         assert_eq!(blocked.lookups.permits.available_permits(), LOOKUPS_MAX - 1);

@@ -14,7 +14,7 @@ fn acceptor() -> (tempfile::TempDir, TlsAcceptor) {
 }
 
 #[tokio::test(flavor = "current_thread", start_paused = true)]
-async fn a_client_that_says_nothing_is_dropped_at_the_deadline() {
+async fn silent_client_is_dropped_at_the_handshake_timeout() {
     let (_directory, secured) = acceptor();
     let (_client, stream) = tokio::io::duplex(1 << 10);
     let started_at = tokio::time::Instant::now();
@@ -54,7 +54,7 @@ impl Peek for SilentSocket {
 }
 
 #[tokio::test(flavor = "current_thread", start_paused = true)]
-async fn where_plain_and_secure_share_an_address_the_first_byte_has_that_time_too() {
+async fn protocol_detection_obeys_the_handshake_timeout_and_pending_limit() {
     let (_directory, secured) = acceptor();
     let started_at = tokio::time::Instant::now();
     assert_eq!(secured.starts_with_tls(&SilentSocket).await.ok(), Some(None));
@@ -73,7 +73,7 @@ async fn where_plain_and_secure_share_an_address_the_first_byte_has_that_time_to
 }
 
 #[tokio::test(flavor = "current_thread", start_paused = true)]
-async fn who_waits_for_a_turn_is_dropped_at_the_deadline_too() {
+async fn client_queued_for_a_worker_is_dropped_at_the_handshake_timeout() {
     let (_directory, secured) = acceptor();
     secured.state.workers.lane(None, Stage::Hello).forget_permits(usize::MAX);
     let (mut client, stream) = tokio::io::duplex(1 << 12);
@@ -84,7 +84,7 @@ async fn who_waits_for_a_turn_is_dropped_at_the_deadline_too() {
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn a_stalled_client_holds_no_place_in_the_pool() {
+async fn stalled_client_holds_no_worker_permit() {
     let (_directory, secured) = acceptor();
     let (mut client, stream) = tokio::io::duplex(1 << 12);
     let free_permits = || {
@@ -111,7 +111,7 @@ async fn a_stalled_client_holds_no_place_in_the_pool() {
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn a_request_sent_with_the_handshake_arrives_while_long_replies_wait() {
+async fn request_sent_with_the_handshake_is_not_blocked_by_the_long_reply_queue() {
     let (_directory, secured) = acceptor();
     secured.state.workers.lane(None, Stage::LongReply).forget_permits(usize::MAX);
     let (client, stream) = tokio::io::duplex(1 << 20);
@@ -133,7 +133,7 @@ async fn a_request_sent_with_the_handshake_arrives_while_long_replies_wait() {
 }
 
 #[tokio::test(flavor = "current_thread", start_paused = true)]
-async fn of_too_many_silent_connections_the_oldest_is_dropped() {
+async fn oldest_pending_connection_is_dropped_at_the_limit() {
     let pending_connections = PendingConnections::<PENDING_MAX>::default();
     let mut oldest = std::pin::pin!(pending_connections.wait_for(std::future::pending::<()>()));
     tokio::select! {
@@ -157,7 +157,7 @@ async fn of_too_many_silent_connections_the_oldest_is_dropped() {
 }
 
 #[tokio::test(flavor = "current_thread", start_paused = true)]
-async fn who_waits_for_a_turn_counts_among_those_that_are_bounded() {
+async fn client_queued_for_a_worker_counts_toward_the_pending_limit() {
     let (_directory, secured) = acceptor();
     secured.state.workers.lane(None, Stage::Hello).forget_permits(usize::MAX);
     let (mut client, stream) = tokio::io::duplex(1 << 12);
@@ -177,7 +177,7 @@ async fn who_waits_for_a_turn_counts_among_those_that_are_bounded() {
 }
 
 #[tokio::test(flavor = "current_thread", start_paused = true)]
-async fn a_first_message_without_end_is_not_read_for_ever() {
+async fn oversized_client_hello_is_dropped_immediately() {
     let (_directory, secured) = acceptor();
     let (mut client, stream) = tokio::io::duplex(1 << 16);
     // Handshake records whose message declares a greater length than the records contain.
@@ -195,7 +195,7 @@ async fn a_first_message_without_end_is_not_read_for_ever() {
 }
 
 #[tokio::test(flavor = "current_thread", start_paused = true)]
-async fn what_is_no_handshake_is_dropped_at_once() {
+async fn non_tls_client_is_dropped_immediately() {
     let (_directory, secured) = acceptor();
     let (mut client, stream) = tokio::io::duplex(1 << 10);
     client.write_all(b"GET / HTTP/1.1\r\n\r\n").await.expect("the write succeeds");

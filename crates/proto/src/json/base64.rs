@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_every_length_come_back() {
+    fn all_lengths_round_trip() {
         for length in 0..50_u8 {
             let bytes: Vec<u8> =
                 (0..length).map(|byte| byte.wrapping_mul(37).wrapping_add(length)).collect();
@@ -71,21 +71,21 @@ mod tests {
     }
 
     #[test]
-    fn both_alphabets_are_read_but_not_mixed() {
+    fn standard_and_url_alphabets_are_accepted_but_not_mixed() {
         assert_eq!(decoded("-_-_"), Some(vec![0xfb, 0xff, 0xbf]));
         assert_eq!(decoded("+/+/"), Some(vec![0xfb, 0xff, 0xbf]));
         assert_eq!(decoded("+_+/"), None);
     }
 
     #[test]
-    fn line_ends_are_passed_over_and_left_over_bits_ignored() {
+    fn newlines_and_trailing_bits_are_ignored() {
         assert_eq!(decoded("YQ\r\n"), None, "four bytes of text: padding is due");
         assert_eq!(decoded("YWJj\n"), Some(b"abc".to_vec()));
         assert_eq!(decoded("YR=="), Some(b"a".to_vec()));
     }
 
     #[test]
-    fn padding_stands_at_the_end_only_and_as_much_as_needed() {
+    fn invalid_padding_is_rejected() {
         for bad in ["=", "Y", "YQ=", "Y===", "====", "YQ=A", "YQ==YQ==", "Y Q=", "YWJj=", "\u{e9}a"]
         {
             assert_eq!(decoded(bad), None, "{bad}");

@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_ends_with_its_last_byte_whatever_follows() {
+    fn scanner_finds_end_of_value_despite_trailing_bytes() {
         for (text, length) in [
             ("{}", 2),
             (" {\"a\":[1,-2.5e+3,true]} x", 23),
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_the_bytes_ends_a_number_and_nothing_else() {
+    fn end_of_input_terminates_only_numbers() {
         let finish = |text: &str| {
             let mut scanner = Scanner::default();
             assert_eq!(scanner.push(text.as_bytes()), Ok(None), "{text}");
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_json_is_refused_in_go_s_words() {
+    fn syntax_error_messages_match_go() {
         for (text, context) in [
             ("x", "'x' looking for beginning of value"),
             ("{x", "'x' looking for beginning of object key string"),
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_open_without_recursion_and_to_a_limit() {
+    fn nesting_depth_is_limited() {
         let deep = "[".repeat(DEPTH_MAX);
         assert_eq!(Scanner::default().push(deep.as_bytes()), Ok(None));
         let deeper = "[".repeat(DEPTH_MAX + 1);

@@ -36,7 +36,7 @@ fn to_json_with(name: &str, wire: &[u8], escape: Escape) -> String {
 }
 
 #[test]
-fn both_names_of_a_field_are_read_and_unknown_ones_passed_over() {
+fn proto_and_json_field_names_are_accepted_and_unknown_fields_skipped() {
     let expected = pb::RangeRequest {
         key: "a".into(),
         range_end: "b".into(),
@@ -51,7 +51,7 @@ fn both_names_of_a_field_are_read_and_unknown_ones_passed_over() {
 }
 
 #[test]
-fn numbers_are_read_as_numbers_or_strings_in_the_range_of_their_type() {
+fn integers_parse_from_numbers_or_strings_within_type_range() {
     let limit =
         |value: &str| range(&format!(r#"{{"limit":{value}}}"#)).map(|request| request.limit);
     assert_eq!(limit("5"), Ok(5));
@@ -67,7 +67,7 @@ fn numbers_are_read_as_numbers_or_strings_in_the_range_of_their_type() {
 }
 
 #[test]
-fn enums_are_read_by_name_or_number_and_an_unknown_name_is_none() {
+fn enums_parse_by_name_or_number_and_unknown_names_are_ignored() {
     let order = |value: &str| {
         range(&format!(r#"{{"sortOrder":{value}}}"#)).map(|request| request.sort_order)
     };
@@ -92,7 +92,7 @@ fn enums_are_read_by_name_or_number_and_an_unknown_name_is_none() {
 }
 
 #[test]
-fn what_is_json_but_no_such_message_is_refused_in_go_s_words() {
+fn schema_mismatch_error_messages_match_go() {
     for (text, expected) in [
         ("[]", "syntax error (line 1:1): unexpected token ["),
         ("null", "syntax error (line 1:1): unexpected token null"),
@@ -118,7 +118,7 @@ fn what_is_json_but_no_such_message_is_refused_in_go_s_words() {
 }
 
 #[test]
-fn of_a_oneof_one_field_may_be_set_and_null_sets_none() {
+fn oneof_accepts_one_field_and_ignores_null() {
     let compare = |text: &str| to_wire("etcdserverpb.Compare", text);
     let expected = "proto: (line 1:14): error parsing \"lease\", oneof etcdserverpb.Compare.target_union is already set";
     assert_eq!(compare(r#"{"version":1,"lease":2}"#), Err(expected.to_owned()));
@@ -130,7 +130,7 @@ fn of_a_oneof_one_field_may_be_set_and_null_sets_none() {
 }
 
 #[test]
-fn lists_hold_values_and_no_null() {
+fn repeated_fields_reject_null_elements() {
     let member = |text: &str| to_wire("etcdserverpb.MemberAddRequest", text);
     let wire = member(r#"{"peerURLs":["http://a","b\n"],"isLearner":true}"#)
         .expect("only one field of the oneof is set");
@@ -150,7 +150,7 @@ fn lists_hold_values_and_no_null() {
 }
 
 #[test]
-fn nested_messages_get_their_lengths_however_long_they_are() {
+fn large_nested_messages_round_trip() {
     let value = "x".repeat(100_000);
     let put = pb::PutRequest { key: "k".into(), value: value.clone().into(), ..Default::default() };
     let op = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
@@ -167,7 +167,7 @@ fn nested_messages_get_their_lengths_however_long_they_are() {
 }
 
 #[test]
-fn nesting_is_bounded_on_both_sides() {
+fn nesting_is_bounded_in_encoder_and_decoder() {
     // In a debug build, this nesting needs more stack than a test thread has. Use the stack size of the server's
     // threads.
     let thread = std::thread::Builder::new().stack_size(8 << 20);
@@ -198,7 +198,7 @@ fn nest_too_deep() {
 }
 
 #[test]
-fn logs_have_names_in_lower_camel_case() {
+fn camel_case_encoder_uses_lower_camel_case_names() {
     let header = pb::ResponseHeader { cluster_id: 1, ..Default::default() };
     let response = pb::TxnResponse { header: Some(header), ..Default::default() }.encode_to_vec();
     let mut encoder = Encoder::new(id("etcdserverpb.TxnResponse"), Escape::Html).in_camel_case();
@@ -209,7 +209,7 @@ fn logs_have_names_in_lower_camel_case() {
 }
 
 #[test]
-fn what_is_zero_is_left_out_and_what_is_there_but_empty_is_written() {
+fn zero_values_are_omitted_and_empty_messages_are_written() {
     let header = pb::ResponseHeader { cluster_id: 1, raft_term: u64::MAX, ..Default::default() };
     let status = pb::StatusResponse {
         header: Some(header),
@@ -228,7 +228,7 @@ fn what_is_zero_is_left_out_and_what_is_there_but_empty_is_written() {
 }
 
 #[test]
-fn events_show_bytes_as_base64_and_types_by_name() {
+fn events_encode_bytes_as_base64_and_types_by_name() {
     let kv = KeyValue {
         key: "k".into(),
         mod_revision: 7,
@@ -251,7 +251,7 @@ fn events_show_bytes_as_base64_and_types_by_name() {
 }
 
 #[test]
-fn a_message_in_pieces_is_written_as_in_one() {
+fn chunked_input_encodes_like_whole_input() {
     let kvs = (0..50).map(|n| KeyValue {
         key: format!("key{n}").into(),
         version: n,
@@ -278,7 +278,7 @@ fn a_message_in_pieces_is_written_as_in_one() {
 }
 
 #[test]
-fn bytes_that_are_no_message_are_an_error() {
+fn malformed_protobuf_is_an_error() {
     for wire in [
         &b"\x0a\x05"[..],
         b"\x0b",
@@ -292,7 +292,7 @@ fn bytes_that_are_no_message_are_an_error() {
 }
 
 #[test]
-fn messages_of_the_other_packages_are_known() {
+fn authpb_messages_are_supported() {
     let user = User {
         name: "root".into(),
         roles: vec!["a".into()],
@@ -361,7 +361,7 @@ fn json_of(id: MessageId, wire: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn messages_by_chance_come_back_as_they_were() {
+fn random_messages_round_trip() {
     let names = [
         "etcdserverpb.TxnRequest",
         "etcdserverpb.TxnResponse",

@@ -236,7 +236,7 @@ mod tests {
     use super::parse_integer;
 
     #[test]
-    fn whole_numbers_may_be_written_in_any_way() {
+    fn integers_parse_from_decimal_and_exponent_notation() {
         for (text, value) in [
             ("0", "0"),
             ("-0", "0"),
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn behind_the_number_of_a_string_may_stand_what_cannot_go_on_with_it() {
+    fn integer_string_ignores_text_after_a_delimiter() {
         assert_eq!(parse_integer(b"5 apples").as_deref(), Some("5"));
         assert_eq!(parse_integer(b"5,6").as_deref(), Some("5"));
         assert_eq!(parse_integer(b"5_6"), None);

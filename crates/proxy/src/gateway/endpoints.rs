@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_priority_number_comes_first_as_long_as_it_is_active() {
+    fn active_endpoints_with_the_lowest_priority_number_are_preferred() {
         let endpoints = endpoints(&[("late", 2, 0), ("a", 1, 0), ("b", 1, 0)]);
         assert_eq!([0; 4].map(|_| picked(&endpoints, 1)), ["a", "b", "a", "b"].map(Some));
         endpoints.all[1].is_active.set(false);
@@ -152,14 +152,14 @@ mod tests {
     }
 
     #[test]
-    fn a_weight_is_a_share_of_the_connections() {
+    fn connections_are_distributed_by_weight() {
         let endpoints = endpoints(&[("a", 1, 1), ("b", 1, 3)]);
         let hosts: Vec<_> = (0..4).filter_map(|number| picked(&endpoints, number)).collect();
         assert_eq!(hosts, ["a", "b", "b", "b"]);
     }
 
     #[test]
-    fn a_record_without_a_weight_gets_few_connections_beside_others() {
+    fn zero_weight_endpoint_is_picked_rarely() {
         let endpoints = endpoints(&[("rare", 1, 0), ("usual", 1, 1)]);
         assert_eq!(picked(&endpoints, 0), Some("rare"));
         assert_eq!(picked(&endpoints, 1), Some("usual"));

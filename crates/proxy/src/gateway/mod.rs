@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoint_is_a_url_or_an_address() {
+    fn endpoint_is_parsed_from_a_url_or_host_and_port() {
         for (endpoint, expected) in [
             ("127.0.0.1:2379", Some(("127.0.0.1", 2379))),
             ("https://a.b:1/path", Some(("a.b", 1))),
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gateway_on_all_addresses_does_not_lead_to_itself() {
+    fn endpoint_that_loops_back_to_the_gateway_is_rejected() {
         let is_refused = |endpoint, listen_addr| {
             check_loop(&[parse_endpoint(endpoint).ok()?], listen_addr).err()
         };

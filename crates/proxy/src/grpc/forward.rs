@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_counted_wherever_their_bytes_are_cut() {
+    fn messages_are_counted_across_chunk_boundaries() {
         let data = b"\0\0\0\0\x02ab\0\0\0\0\0\0\0\0\0\x01c";
         for size in 1..=data.len() {
             let mut boundaries =

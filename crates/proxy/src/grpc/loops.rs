@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_with_as_many_headers_as_possible_is_refused() {
+    fn request_with_a_full_header_map_is_rejected() {
         let mut headers = HeaderMap::new();
         for number in 0.. {
             let name = HeaderName::try_from(format!("x-{number}")).expect("a name");
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_comes_back_is_refused() {
+    fn request_that_loops_back_to_a_proxy_is_rejected() {
         let [first, second] = [(); 2].map(|()| ProxyId::new().expect("an id"));
         let mut headers = HeaderMap::new();
         assert!(first.mark(&mut headers).is_ok() && second.mark(&mut headers).is_ok());

@@ -285,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_stays_inside_the_namespace() {
+    fn range_is_confined_to_the_namespace() {
         for (prefix, key, end, expected) in [
             ("n/", "a", "", ("n/a", "")),
             ("n/", "a", "b", ("n/a", "n/b")),
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn nested_transactions_lose_the_prefix_in_their_answers() {
+    fn namespace_is_stripped_from_nested_txn_responses() {
         let pair = |key: &'static str| KeyValue { key: key.into(), ..Default::default() };
         let range = |key| RangeResponse { kvs: vec![pair(key)], ..Default::default() };
         let txn = |response| TxnResponse {

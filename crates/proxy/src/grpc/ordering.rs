@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mark_follows_a_restore_and_keeps_concurrent_calls_in_order() {
+    fn newest_revision_resets_after_a_restore_and_orders_concurrent_calls() {
         let ordering = RevisionOrdering::default();
         let accept = |method, serializable, revision, start| {
             let request = RangeRequest { serializable, ..Default::default() }.encode_to_vec();

@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_has_less_capacity_while_much_waits_for_all() {
+    fn client_buffer_shrinks_when_the_total_backlog_is_large() {
         let backlog = Backlog::default();
         let count = CallGuard::start(&Arc::default(), Method::Watch, None);
         let (outlet, response) = ResponseSender::new(false, count, &backlog);

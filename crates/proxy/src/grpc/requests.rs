@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_large_messages_are_refused_and_only_while_others_hold_the_memory() {
+    fn only_large_messages_are_rejected_while_the_memory_budget_is_used_up() {
         let mut first = Reservation(0);
         first.grow_to(EXEMPT_BYTES + PARTIAL_BYTES_MAX).unwrap();
         assert!(

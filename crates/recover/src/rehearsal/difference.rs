@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn only_records_that_a_client_can_read_make_a_difference() {
+    fn only_client_visible_records_count_as_differences() {
         for (left, right, count) in [
             ("pppp", "--pp", 0),
             ("pd-p", "---p", 0),

@@ -504,7 +504,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signal_ends_a_start_that_does_not_come_to_its_end() {
+    fn signal_interrupts_a_hanging_start() {
         let runtime = runtime().expect("a runtime");
         let (release, wait) = std::sync::mpsc::channel::<()>();
         let signal = signal_hook::consts::SIGTERM;
@@ -519,7 +519,7 @@ mod tests {
     /// The peers thread calls `stop_as_removed` each time a peer rejects this member as removed. If a repeated call
     /// blocked, the thread could not respond to the removal request.
     #[test]
-    fn a_removed_member_can_be_told_so_again_before_it_ends() {
+    fn repeated_stop_as_removed_does_not_block() {
         let directory = tempfile::tempdir().expect("a folder");
         let (member, client) = crate::stop_tests::with_a_slow_client(&directory);
         drop(client);
@@ -539,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_of_a_vital_thread_is_a_failure_of_the_member() {
+    fn panic_in_a_critical_thread_fails_the_member() {
         let directory = tempfile::tempdir().expect("a folder");
         let (member, _) = crate::stop_tests::with_a_slow_client(&directory);
         join(spawn_critical::<String>("raft", &member.state, |_| panic!("a broken invariant")));

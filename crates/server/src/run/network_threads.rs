@@ -146,13 +146,13 @@ mod tests {
     }
 
     #[test]
-    fn idle_connections_get_few_threads_and_busy_ones_get_all() {
+    fn busy_connections_use_more_threads_than_idle_ones() {
         assert_eq!([8, 10, 150, 5000].map(|count| threads_for(count, false)), [1, 2, 8, 32]);
         assert_eq!([8, 150].map(|count| threads_for(count, true)), [8, 32]);
     }
 
     #[test]
-    fn after_the_load_new_connections_go_to_the_first_thread_again() {
+    fn new_connections_return_to_the_first_thread_after_load() {
         let mut loads = [Load::default(); 32];
         loads[0].connections = 3;
         assert_eq!(choose(&loads, 32), 0);

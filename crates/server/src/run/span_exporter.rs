@@ -286,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_may_be_written_as_for_etcd() {
+    fn endpoint_accepts_the_address_formats_of_etcd() {
         for (address, url) in [
             ("localhost:4317", "http://localhost:4317"),
             (":4317", "http://localhost:4317"),
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
-    async fn a_whole_batch_does_not_wait_for_more_spans() {
+    async fn full_batch_is_exported_without_delay() {
         let (_running, stopped) = watch::channel(());
         for (more, waits) in [(BATCH_SPANS_MAX - 2, true), (BATCH_SPANS_MAX - 1, false)] {
             let (sender, spans) = mpsc::channel(QUEUE_SPANS_MAX);
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sampling_rate_is_a_number_of_a_million() {
+    fn sampling_rate_is_per_million() {
         for (rate, expected) in [(0, 0..=0), (10_000, 90..=110), (500_000, 4_900..=5_100)] {
             let sampler = sampler(rate);
             let is_sampled = |number: &u64| {

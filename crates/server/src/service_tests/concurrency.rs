@@ -31,7 +31,7 @@ fn keys(member: &Member) -> Vec<String> {
 }
 
 #[test]
-fn a_waiter_that_goes_leaves_no_key_even_when_users_change_meanwhile() {
+fn cancelled_lock_waiter_key_is_deleted_despite_auth_changes() {
     with_member(async |member, client| {
         let grants = [1, 2].map(|id| pb::LeaseGrantRequest { id, ttl: 600 });
         member.load(RequestKind::LeaseGrant, grants);
@@ -103,7 +103,7 @@ async fn two_waiting_calls(member: &mut Member, client: &mut Client) -> (Call, C
 }
 
 #[test]
-fn a_key_stays_as_long_as_another_call_with_its_lease_waits_for_it() {
+fn lock_key_is_kept_while_another_call_with_the_same_lease_waits() {
     with_member(async |member, client| {
         let (first, second) = two_waiting_calls(member, client).await;
         until_waiting(member, 2).await;
@@ -117,7 +117,7 @@ fn a_key_stays_as_long_as_another_call_with_its_lease_waits_for_it() {
 }
 
 #[test]
-fn a_key_goes_with_the_last_call_of_its_lease() {
+fn lock_key_is_deleted_when_the_last_call_of_its_lease_is_cancelled() {
     with_member(async |member, client| {
         let (first, second) = two_waiting_calls(member, client).await;
         rest().await;

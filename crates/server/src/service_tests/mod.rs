@@ -10,7 +10,7 @@ use etched_proto::etcdserverpb as pb;
 use crate::work_tests::member::with_member;
 
 #[test]
-fn a_lease_whose_id_the_server_chooses_is_a_new_one_also_when_the_clock_was_set_back() {
+fn generated_lease_id_skips_existing_leases() {
     const BEFORE: i64 = 20;
     with_member(async |member, client| {
         // Each of the grants below also consumes a generated ID, so skip that many.
@@ -25,7 +25,7 @@ fn a_lease_whose_id_the_server_chooses_is_a_new_one_also_when_the_clock_was_set_
 }
 
 #[test]
-fn no_password_is_hashed_for_those_who_may_not_change_users() {
+fn unauthorized_user_changes_do_not_hash_passwords() {
     const INVALID_ARGUMENT: &str = "3";
     with_member(async |member, client| {
         member.add_root();

@@ -58,7 +58,7 @@ fn revoke(member: &mut Member, id: i64) {
 }
 
 #[test]
-fn a_client_hears_of_no_time_that_its_lease_lost_while_another_renewal_took_long() {
+fn delayed_keepalive_response_does_not_report_a_stale_ttl() {
     with_member(async |member, client| {
         let mut stream = waiting_stream(member, client).await;
         revoke(member, LIVING);
@@ -71,7 +71,7 @@ fn a_client_hears_of_no_time_that_its_lease_lost_while_another_renewal_took_long
 }
 
 #[test]
-fn a_client_may_send_any_number_of_renewals_while_one_takes_long() {
+fn keepalive_stream_accepts_many_requests_behind_a_slow_one() {
     with_member(async |member, client| {
         let mut stream = waiting_stream(member, client).await;
         let mut other = client.open(KEEP_ALIVE).await;

@@ -78,7 +78,7 @@ async fn revision_of(put: Call) -> i64 {
 }
 
 #[test]
-fn a_write_passes_the_queue_of_another_connection_which_keeps_its_order() {
+fn write_overtakes_a_busy_connection_whose_writes_stay_in_order() {
     with_member(async |member, busy| {
         let mut quiet = member.connect().await;
         let flood = send(member, busy, PUT, &put("flood", 10), 1000).await;
@@ -100,7 +100,7 @@ fn a_write_passes_the_queue_of_another_connection_which_keeps_its_order() {
 }
 
 #[test]
-fn a_write_waits_for_one_long_transaction_even_if_their_client_gives_up() {
+fn write_waits_for_only_one_long_txn_even_if_txns_are_cancelled() {
     for gives_up in [false, true] {
         with_member(async |member, busy| {
             load_values(member);
@@ -124,7 +124,7 @@ fn a_write_waits_for_one_long_transaction_even_if_their_client_gives_up() {
 }
 
 #[test]
-fn a_lock_passes_the_queued_locks_of_another_connection() {
+fn lock_overtakes_queued_locks_of_another_connection() {
     const LOCK: &str = "/v3lockpb.Lock/Lock";
     with_member(async |member, busy| {
         member.load(RequestKind::LeaseGrant, [pb::LeaseGrantRequest { id: 1, ttl: 600 }]);

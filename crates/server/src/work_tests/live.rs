@@ -102,7 +102,7 @@ impl Live {
 
 #[test]
 #[should_panic(expected = "a task has panicked")]
-fn the_panic_of_a_task_fails_the_call() {
+fn task_panic_fails_the_call() {
     let mut live = Live::start();
     live.local.spawn_local(async { panic!("as a handler of requests could") });
     live.call("/etcdserverpb.Maintenance/Status", Bytes::from_static(&[0; 5]));

@@ -142,7 +142,7 @@ async fn warm_up(member: &mut Member, client: &mut Client) {
 }
 
 #[test]
-fn a_put_alone_and_in_a_batch_costs_what_is_recorded() {
+fn single_and_batched_put_costs_match_the_baseline() {
     with_member(async |member, client| {
         warm_up(member, client).await;
         let alone = measure(member, client, 200, 1, async |member, client| {
@@ -157,7 +157,7 @@ fn a_put_alone_and_in_a_batch_costs_what_is_recorded() {
 }
 
 #[test]
-fn a_compare_and_put_alone_and_in_a_batch_costs_what_is_recorded() {
+fn single_and_batched_compare_and_put_costs_match_the_baseline() {
     with_member(async |member, client| {
         warm_up(member, client).await;
         let alone = measure(member, client, 200, 1, async |member, client| {
@@ -186,7 +186,7 @@ fn load_keys(member: &mut Member) {
 }
 
 #[test]
-fn reads_of_a_key_a_page_and_a_count_of_100_000_keys_cost_what_is_recorded() {
+fn key_page_and_count_read_costs_match_the_baseline() {
     let one = pb::RangeRequest { key: key(50_000).into(), ..pb::RangeRequest::default() };
     let all = pb::RangeRequest { key: "key".into(), range_end: "kez".into(), ..Default::default() };
     let page = pb::RangeRequest { limit: 500, ..all.clone() };
@@ -211,7 +211,7 @@ fn reads_of_a_key_a_page_and_a_count_of_100_000_keys_cost_what_is_recorded() {
 }
 
 #[test]
-fn an_event_for_100_watchers_on_10_streams_costs_what_is_recorded() {
+fn watch_event_cost_for_100_watchers_matches_the_baseline() {
     with_member(async |member, client| {
         warm_up(member, client).await;
         let mut streams: Vec<Call> = Vec::new();
@@ -237,7 +237,7 @@ fn an_event_for_100_watchers_on_10_streams_costs_what_is_recorded() {
 }
 
 #[test]
-fn a_lease_keepalive_costs_what_is_recorded() {
+fn lease_keepalive_cost_matches_the_baseline() {
     with_member(async |member, client| {
         warm_up(member, client).await;
         let ttl = Duration::from_secs(3600 * 24).as_secs() as i64;

@@ -120,7 +120,7 @@ fn compare(recorded: &Work, measured: &Work) -> Result<(), String> {
 }
 
 #[test]
-fn more_and_less_than_recorded_both_fail_and_say_what_to_do() {
+fn cost_above_or_below_the_baseline_fails_with_advice() {
     let recorded = Work([10.0, 1000.0, 0.5, 40.0, 0.0, 1.0]);
     let near = Work([10.05, 991.0, 0.505, 40.0, 0.005, 1.0]);
     assert_eq!(compare(&recorded, &near), Ok(()));
@@ -134,7 +134,7 @@ fn more_and_less_than_recorded_both_fail_and_say_what_to_do() {
 }
 
 #[test]
-fn the_record_reads_back_as_it_was_written() {
+fn baseline_round_trips_through_text() {
     let work = Work([1.0, 2.25, 3.0, 4.5, 5.0, 0.02]);
     let record = BTreeMap::from([("a put, twice".to_owned(), work)]);
     assert_eq!(parse(&print(&record)), record);

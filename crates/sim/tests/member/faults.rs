@@ -84,7 +84,7 @@ fn fault_case(seed: u64) {
 }
 
 #[test]
-fn what_a_disk_refuses_once_costs_no_acknowledged_write() {
+fn transient_disk_error_loses_no_acknowledged_write() {
     for seed in 0..etched_fuzz::gate_or_all(6, 12) {
         fault_case(seed);
     }

@@ -242,15 +242,14 @@ fn restart_cleanly(disk: &SimDisk, booted: MemberParts<SimDisk>, case: &str) {
 
 /// A regression test for etcd issue 14370.
 #[test]
-fn a_crash_at_any_step_loses_no_acknowledged_write() {
+fn crash_at_any_step_loses_no_acknowledged_write() {
     for seed in 0..etched_fuzz::gate_or_all(15, 60) {
         crash_case(seed);
     }
 }
 
 #[test]
-fn a_file_whose_defragmentation_was_killed_before_its_name_was_durable_is_not_lost_by_a_power_cut()
-{
+fn unsynced_defragment_rename_survives_a_restart_and_power_loss() {
     let disk = SimDisk::new();
     let puts = async |member: Arc<MemberState>, _| {
         for number in 0..200 {
@@ -272,7 +271,7 @@ fn a_file_whose_defragmentation_was_killed_before_its_name_was_durable_is_not_lo
 }
 
 #[test]
-fn a_full_disk_under_the_log_ends_the_member_and_loses_nothing() {
+fn wal_write_failure_stops_the_member_without_data_loss() {
     let disk = SimDisk::new();
     let booted = start(&disk).expect("a fresh member");
     let mut done = Acknowledged::default();
@@ -290,7 +289,7 @@ fn a_full_disk_under_the_log_ends_the_member_and_loses_nothing() {
 }
 
 #[test]
-fn a_crash_at_any_step_of_the_first_start_leaves_a_member_that_knows_itself() {
+fn crash_during_the_first_start_preserves_the_member_identity() {
     for loss in [Loss::Process, Loss::Unsynced, Loss::Torn(3), Loss::Torn(4)] {
         for crash_at in 0.. {
             let disk = SimDisk::new();
@@ -311,7 +310,7 @@ fn a_crash_at_any_step_of_the_first_start_leaves_a_member_that_knows_itself() {
 }
 
 #[test]
-fn a_defragmented_file_is_not_ahead_of_the_commit_index_in_the_log() {
+fn defragmented_file_is_not_ahead_of_the_wal_commit_index() {
     let disk = SimDisk::new();
     let booted = start(&disk).expect("a fresh member");
     with_member(booted, async |member, _| {
@@ -336,7 +335,7 @@ fn a_defragmented_file_is_not_ahead_of_the_commit_index_in_the_log() {
 }
 
 #[test]
-fn a_token_that_only_the_end_of_the_log_knows_is_no_good_after_a_restart() {
+fn token_from_the_wal_tail_is_invalid_after_a_restart() {
     let disk = SimDisk::new();
     let caller = |member: &MemberState, token: &str| {
         let token = http::HeaderValue::from_str(token).expect("letters");
@@ -382,7 +381,7 @@ async fn set_alarm(member: &MemberState, action: pb::alarm_request::AlarmAction)
 }
 
 #[test]
-fn a_clean_end_gives_back_the_space_reserved_for_the_log() {
+fn clean_shutdown_removes_preallocated_wal_files() {
     let disk = SimDisk::new();
     let names = || disk.list("/data/member/wal".as_ref()).expect("a folder");
     for _ in 0..2 {
@@ -397,7 +396,7 @@ fn a_clean_end_gives_back_the_space_reserved_for_the_log() {
 }
 
 #[test]
-fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotten() {
+fn full_memory_table_admits_alarms_and_deletes_and_drops_cancelled_puts() {
     use pb::alarm_request::AlarmAction;
     let disk = SimDisk::new();
     let MemberParts { state: member, raft_thread, flusher, .. } =
@@ -450,7 +449,7 @@ fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotte
 }
 
 #[test]
-fn without_space_for_the_next_file_of_the_log_puts_are_refused_and_the_member_lives() {
+fn no_space_for_the_next_wal_segment_rejects_puts_but_allows_deletes() {
     let disk = SimDisk::new();
     // Avoid writes to the database file, which would also fail on the full disk. A slow machine may still trigger a
     // timed commit, but that commit is not a checkpoint. A checkpoint would free space, and so remove the reason for
@@ -485,7 +484,7 @@ fn without_space_for_the_next_file_of_the_log_puts_are_refused_and_the_member_li
 }
 
 #[test]
-fn above_the_quota_what_adds_nothing_is_let_in() {
+fn zero_size_request_is_admitted_over_the_quota() {
     let config = Config { quota_bytes: Some(1), ..config() };
     let booted = start_as(&SimDisk::new(), config).expect("a fresh member");
     assert!(booted.state.space.check_quota(0).is_ok());
@@ -493,7 +492,7 @@ fn above_the_quota_what_adds_nothing_is_let_in() {
 }
 
 #[test]
-fn a_lost_store_is_made_again_only_of_a_log_that_has_all_of_it() {
+fn missing_store_is_rebuilt_only_from_a_complete_wal() {
     let put = async |member: &MemberState| {
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
         propose(member, RequestKind::Put, &put).await.expect("a working disk");
@@ -519,7 +518,7 @@ fn a_lost_store_is_made_again_only_of_a_log_that_has_all_of_it() {
 }
 
 #[test]
-fn the_place_of_the_log_may_end_in_a_slash() {
+fn wal_dir_may_end_in_a_slash() {
     let disk = SimDisk::new();
     for wal_dir in ["/logs/wal/", "/logs/wal/.", "/logs/wal"] {
         start_with_log(&disk, Some(wal_dir)).unwrap_or_else(|error| panic!("{wal_dir}: {error}"));

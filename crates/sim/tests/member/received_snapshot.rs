@@ -235,7 +235,7 @@ fn left(disk: &SimDisk) -> Vec<String> {
 }
 
 #[test]
-fn a_crash_at_any_step_of_a_received_snapshot_starts_with_the_old_state_or_the_new_one() {
+fn crash_during_snapshot_receive_leaves_the_old_or_the_new_state() {
     let (behind, old, sent) = laggard();
     sent.iter().for_each(|sent| crash_at_each_step(&behind, &old, sent));
 }
@@ -281,7 +281,7 @@ fn crash_at_each_step(behind: &SimDisk, old: &State, sent: &Sent) {
 
 /// After a failed sync, the next process still reads the unsynced data from the page cache, but a power cut loses it.
 #[test]
-fn a_failed_sync_while_a_snapshot_is_received_leaves_the_old_state_or_the_new_one() {
+fn failed_fsync_during_snapshot_receive_leaves_the_old_or_the_new_state() {
     let (behind, old, sent) = laggard();
     for sent in &sent {
         let steps = (0..).take_while(|syncs| fails_sync(&behind, &old, sent, *syncs)).count();
@@ -309,7 +309,7 @@ fn fails_sync(behind: &SimDisk, old: &State, sent: &Sent, syncs: u64) -> bool {
 
 /// An offline defragmentation or another server may modify the file between two starts.
 #[test]
-fn a_received_store_that_somebody_has_changed_meanwhile_is_read_as_any_other() {
+fn received_store_modified_between_starts_is_reloaded() {
     let (disk, _, [_, sent]) = laggard();
     let announced = receive(&disk, &sent).expect("a working disk");
     let path = Path::new(DIRECTORY).join(format!("{:016x}.snap.db", sent.mark.index));
@@ -334,7 +334,7 @@ fn a_received_store_that_somebody_has_changed_meanwhile_is_read_as_any_other() {
 /// If an unusable database were accepted, the WAL would record the snapshot, and every later start would fail while
 /// installing it.
 #[test]
-fn a_received_database_that_makes_no_store_is_refused_before_raft_hears_of_it() {
+fn invalid_snapshot_database_is_rejected_before_reaching_raft() {
     let disk = SimDisk::new();
     disk.create_dir(Path::new(DIRECTORY)).expect("a working disk");
     let (_, (_, [database, rows])) = live(&SimDisk::new(), 0..30, snapshot);
@@ -366,7 +366,7 @@ fn a_received_database_that_makes_no_store_is_refused_before_raft_hears_of_it() 
 
 /// An etcd member that becomes leader again before replaying its WAL sends an outdated database (etcd issue 20426).
 #[test]
-fn a_received_database_that_stands_elsewhere_than_its_message_is_refused_until_one_fits() {
+fn snapshot_database_with_a_mismatched_index_or_term_is_rejected() {
     let (disk, old, [database, rows]) = laggard();
     let SnapshotMark { index, term, .. } = database.mark;
     for (sent, at) in [
@@ -397,7 +397,7 @@ fn a_received_database_that_stands_elsewhere_than_its_message_is_refused_until_o
 }
 
 #[test]
-fn a_received_database_stays_while_one_message_for_it_may_be_taken() {
+fn snapshot_file_is_kept_until_its_last_message_is_discarded() {
     let disk = SimDisk::new();
     let directory = Path::new(DIRECTORY);
     disk.create_dir(directory).expect("a working disk");
@@ -420,7 +420,7 @@ fn a_received_database_stays_while_one_message_for_it_may_be_taken() {
 }
 
 #[test]
-fn a_member_that_ends_does_not_wait_for_the_store_of_a_received_database() {
+fn shutdown_aborts_building_a_store_from_a_snapshot() {
     let disk = SimDisk::new();
     disk.create_dir(Path::new(DIRECTORY)).expect("a working disk");
     let (_, (_, [database, rows])) = live(&SimDisk::new(), 0..30, snapshot);

@@ -96,7 +96,7 @@ fn crash_case(wal_dir: Option<&str>, crash_at: u64, loss: Loss) -> bool {
 }
 
 #[test]
-fn a_crash_at_any_step_of_a_restore_leaves_all_of_it_or_what_the_next_one_replaces() {
+fn crash_during_restore_leaves_a_complete_or_replaceable_directory() {
     let outside = Some("/logs/wal");
     let unsynced = Loss::Unsynced;
     let torn = Loss::Torn(1);
@@ -113,7 +113,7 @@ fn a_crash_at_any_step_of_a_restore_leaves_all_of_it_or_what_the_next_one_replac
 
 /// After a failed sync, the next process still reads the unsynced data from the page cache, but a power cut loses it.
 #[test]
-fn a_failed_sync_takes_nothing_away_from_a_complete_restore_or_from_the_next_one() {
+fn failed_fsync_does_not_damage_a_completed_or_retried_restore() {
     for syncs in 0.. {
         let disk = SimDisk::new();
         disk.fail_sync_after(syncs);
@@ -134,7 +134,7 @@ fn a_failed_sync_takes_nothing_away_from_a_complete_restore_or_from_the_next_one
 }
 
 #[test]
-fn a_restore_onto_a_full_disk_says_so_leaves_nothing_and_the_next_one_works() {
+fn restore_on_a_full_disk_fails_cleanly_and_can_be_retried() {
     let needed = {
         let disk = SimDisk::new();
         restore_on(&disk, &plan(None), SNAPSHOT).expect("a working disk");
@@ -162,7 +162,7 @@ fn a_restore_onto_a_full_disk_says_so_leaves_nothing_and_the_next_one_works() {
 }
 
 #[test]
-fn snapshots_of_older_releases_are_served_with_the_hash_that_etcd_said() {
+fn snapshots_of_older_etcd_releases_restore_with_the_same_hash() {
     let of_3_5 = include_bytes!("../../../bolt/tests/fixtures/etcd-3.5.35.snapshot");
     let of_3_6 = include_bytes!("../../../bolt/tests/fixtures/etcd-3.6.16.snapshot");
     for (snapshot, hash) in [(&of_3_5[..], 1_518_002_149), (of_3_6, 264_231_349)] {
@@ -174,7 +174,7 @@ fn snapshots_of_older_releases_are_served_with_the_hash_that_etcd_said() {
 
 /// Covers a user who restores without `--wal-dir`, and then starts with that flag as usual.
 #[test]
-fn an_old_log_in_another_place_is_not_applied_to_a_restored_store() {
+fn stale_wal_in_another_directory_is_not_applied_to_a_restored_store() {
     let disk = SimDisk::new();
     let old = Path::new("/logs/wal");
     let used = start_with_log(&disk, Some("/logs/wal")).expect("a fresh member");
@@ -196,7 +196,7 @@ fn an_old_log_in_another_place_is_not_applied_to_a_restored_store() {
 }
 
 #[test]
-fn a_left_over_beside_a_member_keeps_it_from_nothing() {
+fn leftover_restore_directory_does_not_affect_an_existing_member() {
     let disk = SimDisk::new();
     restore_on(&disk, &plan(None), SNAPSHOT).expect("a working disk");
     disk.create_dir(&Path::new("/data").join(Restore::UNFINISHED)).expect("a working disk");
@@ -253,7 +253,7 @@ fn refusal_of(file: &[u8], bump: Option<u64>) -> String {
 }
 
 #[test]
-fn after_a_killed_restore_and_a_refused_one_no_empty_cluster_starts() {
+fn start_is_rejected_after_an_interrupted_and_then_a_failed_restore() {
     let disk = SimDisk::new();
     disk.create_dir(&Path::new("/data").join(Restore::UNFINISHED)).expect("a working disk");
     let damaged = database(&[(etcd::KEY, &revision(5, 0), b"\xff")]);
@@ -266,7 +266,7 @@ fn after_a_killed_restore_and_a_refused_one_no_empty_cluster_starts() {
 }
 
 #[test]
-fn records_that_no_member_starts_from_are_refused() {
+fn invalid_key_records_are_rejected() {
     let unstartable = |key: &[u8], value: &[u8], what: &str| {
         let error = refusal(&[(etcd::KEY, key, value)], None);
         assert!(
@@ -286,7 +286,7 @@ fn records_that_no_member_starts_from_are_refused() {
 }
 
 #[test]
-fn revisions_that_are_out_of_range_are_refused() {
+fn out_of_range_revisions_are_rejected() {
     for (main, sub) in [(5, 1 << 32), (5, i64::MAX), (i64::MAX, 0), (i64::MIN, 0), (1 << 62, -1)] {
         let error = refusal(&[(etcd::KEY, &revision(main, sub), &put(main, 1))], None);
         assert!(error.contains("has a revision that is out of range, key:"), "{error}");
@@ -315,7 +315,7 @@ fn revisions_that_are_out_of_range_are_refused() {
 }
 
 #[test]
-fn rows_that_no_member_starts_from_are_refused() {
+fn invalid_metadata_rows_are_rejected() {
     let unreadable: [(&str, &[u8], &[u8], &str); 7] = [
         (
             etcd::CLUSTER,
@@ -339,7 +339,7 @@ fn rows_that_no_member_starts_from_are_refused() {
 }
 
 #[test]
-fn a_version_that_is_not_known_is_refused() {
+fn unsupported_storage_version_is_rejected() {
     for version in ["3.4.0", "3.9.0", "4.6.0"] {
         let error = refusal(&[(etcd::META, b"storageVersion", version.as_bytes())], None);
         let what = format!("the snapshot's storage version is {version:?}; ");
@@ -348,7 +348,7 @@ fn a_version_that_is_not_known_is_refused() {
 }
 
 #[test]
-fn a_database_of_another_program_is_refused() {
+fn non_etcd_database_is_rejected() {
     for (name, other) in [(etcd::KEY, "kez"), (etcd::META, "metb")] {
         let mut file = database(&[]);
         let at = file.windows(name.len()).position(|bytes| bytes == name.as_bytes());
@@ -360,7 +360,7 @@ fn a_database_of_another_program_is_refused() {
 }
 
 #[test]
-fn a_bucket_inside_a_bucket_is_refused() {
+fn nested_bucket_is_rejected() {
     // An inline bucket: no root page, a sequence number, and an empty leaf.
     let mut value = vec![0; 32];
     value[16 + 8] = 2;
@@ -376,7 +376,7 @@ fn a_bucket_inside_a_bucket_is_refused() {
 }
 
 #[test]
-fn a_damaged_snapshot_gives_a_member_or_one_line_and_nothing() {
+fn corrupt_snapshot_restores_or_fails_cleanly_with_one_line() {
     let seed = std::env::var("ETCHED_SEED").ok().map_or(1, |seed| seed.parse().expect("a number"));
     println!("ETCHED_SEED={seed}");
     let mut rng = Rng::new(seed);

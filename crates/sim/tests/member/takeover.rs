@@ -179,7 +179,7 @@ fn refused(disk: &SimDisk, words: &str) {
 }
 
 #[test]
-fn a_directory_is_taken_over_with_what_its_log_has_behind_the_database() {
+fn takeover_replays_wal_entries_missing_from_the_database() {
     let etcds = Etcds::new();
     let disk = etcds.lay();
     let booted = start(&disk).expect("a whole directory");
@@ -198,7 +198,7 @@ fn a_directory_is_taken_over_with_what_its_log_has_behind_the_database() {
 }
 
 #[test]
-fn only_the_start_that_takes_a_directory_over_has_its_index_without_reading_the_store() {
+fn only_the_takeover_start_builds_the_index_without_reading_the_store() {
     let disk = Etcds::new().lay();
     let open = |path: &Path, options| disk.open_store(path, options);
     for is_first in [true, false] {
@@ -210,7 +210,7 @@ fn only_the_start_that_takes_a_directory_over_has_its_index_without_reading_the_
 }
 
 #[test]
-fn a_crash_at_any_step_leaves_a_directory_of_etcds_or_one_of_ours() {
+fn crash_during_takeover_leaves_a_valid_etcd_or_etched_directory() {
     let etcds = Etcds::new();
     let mut unsure = 0;
     let torn = (1..=etched_fuzz::gate_or_all(1, 2)).map(Loss::Torn);
@@ -254,7 +254,7 @@ fn a_crash_at_any_step_leaves_a_directory_of_etcds_or_one_of_ours() {
 
 /// A killed etcd's last WAL writes may be in the page cache but not on disk.
 #[test]
-fn a_power_cut_after_a_take_over_leaves_no_store_that_is_ahead_of_its_log() {
+fn power_loss_after_takeover_does_not_leave_the_store_ahead_of_the_wal() {
     let etcds = Etcds::new();
     let (name, bytes) = etcds.segments.last().expect("a log");
     let path = Path::new(LOG).join(name);
@@ -279,7 +279,7 @@ fn a_power_cut_after_a_take_over_leaves_no_store_that_is_ahead_of_its_log() {
 
 /// After a failed sync, the next process still reads the unsynced data from the page cache, but a power cut loses it.
 #[test]
-fn a_failed_sync_at_any_step_leaves_a_directory_of_etcds_or_one_of_ours() {
+fn failed_fsync_during_takeover_leaves_a_valid_etcd_or_etched_directory() {
     let etcds = Etcds::new();
     for syncs in 0.. {
         let disk = etcds.lay();
@@ -345,7 +345,7 @@ impl Disk for NoRename {
 }
 
 #[test]
-fn a_switch_that_fails_keeps_the_second_name_for_the_next_one() {
+fn failed_rename_keeps_the_backup_name_for_the_retry() {
     let etcds = Etcds::new();
     let disk = etcds.lay();
     let paths = config().paths();
@@ -360,7 +360,7 @@ fn a_switch_that_fails_keeps_the_second_name_for_the_next_one() {
 }
 
 #[test]
-fn a_database_that_cannot_be_opened_is_not_called_etcds() {
+fn open_failure_is_not_reported_as_an_etcd_conversion_error() {
     // No path below a device can be opened, even by root.
     let paths = Config { data_dir: "/dev/null".into(), ..config() }.paths();
     let disk = Etcds::new().lay();
@@ -370,7 +370,7 @@ fn a_database_that_cannot_be_opened_is_not_called_etcds() {
 }
 
 #[test]
-fn a_name_that_another_database_has_is_left_to_it() {
+fn existing_backup_database_is_not_overwritten() {
     let etcds = Etcds::new();
     let disk = etcds.lay();
     disk.put(Path::new(KEPT), b"of an earlier time").expect("a working disk");
@@ -380,7 +380,7 @@ fn a_name_that_another_database_has_is_left_to_it() {
 }
 
 #[test]
-fn a_database_in_use_is_left_alone_until_it_is_free() {
+fn locked_database_is_rejected_until_unlocked() {
     let etcds = Etcds::new();
     let disk = etcds.lay();
     let etcd = disk.open(Path::new(MAIN), OpenMode::Write).expect("there");
@@ -391,7 +391,7 @@ fn a_database_in_use_is_left_alone_until_it_is_free() {
 }
 
 #[test]
-fn a_full_disk_leaves_it_alone() {
+fn takeover_on_a_full_disk_leaves_the_directory_unchanged() {
     let etcds = Etcds::new();
     let disk = etcds.lay();
     disk.set_capacity(Some(disk.reserved_bytes() + 8192));
@@ -401,7 +401,7 @@ fn a_full_disk_leaves_it_alone() {
 }
 
 #[test]
-fn a_database_and_a_log_that_do_not_belong_together_are_refused() {
+fn mismatched_database_and_wal_are_rejected() {
     let etcds = Etcds::new();
     let disk = etcds.lay();
     disk.remove_dir(Path::new(LOG)).expect("a working disk");
@@ -415,7 +415,7 @@ fn a_database_and_a_log_that_do_not_belong_together_are_refused() {
 }
 
 #[test]
-fn a_directory_with_a_log_in_each_of_two_places_is_refused() {
+fn directory_with_two_wals_is_rejected() {
     let etcds = Etcds::new();
     let disk = etcds.lay();
     disk.create_dir(Path::new("/logs")).expect("a working disk");
@@ -469,7 +469,7 @@ const OWN: u64 = 0x8e9e_05c5_2164_694d;
 const DOUBLE: &str = r#"{"id":2748,"peerURLs":["http://localhost:2380"],"name":""}"#;
 
 #[test]
-fn a_member_of_a_cluster_is_taken_over_and_waits_for_the_others() {
+fn cluster_member_is_taken_over_and_waits_for_its_peers() {
     let etcds = Etcds::new();
     let disk = etcds.lay();
     let other = r#"{"id":2748,"peerURLs":["http://b"],"name":""}"#;
@@ -482,7 +482,7 @@ fn a_member_of_a_cluster_is_taken_over_and_waits_for_the_others() {
 }
 
 #[test]
-fn a_change_of_members_that_etcd_refused_is_none() {
+fn conf_changes_rejected_by_etcd_have_no_effect() {
     let etcds = Etcds::new();
     let disk = etcds.lay();
     let refused = [
@@ -520,7 +520,7 @@ fn a_change_of_members_that_etcd_refused_is_none() {
 }
 
 #[test]
-fn a_log_with_more_learners_than_etcds_default_is_taken_over_where_as_many_are_allowed() {
+fn wal_with_two_learners_is_taken_over_if_max_learners_allows() {
     let etcds = Etcds::new();
     let learners = |disk: &SimDisk| {
         for id in [0xabc_u64, 0xdef] {
@@ -544,7 +544,7 @@ fn a_log_with_more_learners_than_etcds_default_is_taken_over_where_as_many_are_a
 }
 
 #[test]
-fn a_member_whose_removal_waits_is_refused() {
+fn member_with_its_own_removal_in_the_wal_is_rejected() {
     let disk = Etcds::new().lay();
     let removal = conf_change(ConfChangeKind::RemoveNode, OWN, "");
     append(&disk, EntryKind::ConfChange, removal);
@@ -552,7 +552,7 @@ fn a_member_whose_removal_waits_is_refused() {
 }
 
 #[test]
-fn a_change_of_members_that_does_not_read_is_found_before_anything_is_changed() {
+fn unreadable_conf_change_is_rejected_before_any_modification() {
     let etcds = Etcds::new();
     let disk = etcds.lay();
     let change = conf_change(ConfChangeKind::AddNode, 0xabc, "{");
@@ -564,7 +564,7 @@ fn a_change_of_members_that_does_not_read_is_found_before_anything_is_changed() 
 }
 
 #[test]
-fn a_log_that_lost_what_it_calls_committed_is_refused() {
+fn wal_missing_committed_entries_is_rejected() {
     let disk = Etcds::new().lay();
     rewrite(&disk, |hard_state, entries| {
         hard_state.commit = entries.last().expect("one entry at least").index + 1;
@@ -573,7 +573,7 @@ fn a_log_that_lost_what_it_calls_committed_is_refused() {
 }
 
 #[test]
-fn the_commit_of_a_log_may_be_behind_its_database() {
+fn wal_commit_index_may_lag_the_database() {
     let etcds = Etcds::new();
     let disk = etcds.lay();
     let marks = etched_wal::valid_snapshots(&disk, Path::new(LOG)).expect("a log");
@@ -590,7 +590,7 @@ fn set_version(ver: &str) -> Bytes {
 }
 
 #[test]
-fn a_directory_of_a_newer_cluster_is_refused() {
+fn directory_with_a_newer_cluster_version_is_rejected() {
     let etcds = Etcds::new();
     for (ver, words) in [
         ("3.8.0", "run `ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl downgrade enable 3.7`"),
@@ -608,7 +608,7 @@ fn a_directory_of_a_newer_cluster_is_refused() {
 }
 
 #[test]
-fn a_single_member_of_a_newer_cluster_is_taken_over_with_the_version_of_this_server() {
+fn single_member_with_a_newer_version_is_downgraded_on_takeover() {
     let etcds = Etcds::new();
     let disk = etcds.edited(&[
         ("storageVersion3.7.0", "storageVersion3.8.0"),
@@ -620,7 +620,7 @@ fn a_single_member_of_a_newer_cluster_is_taken_over_with_the_version_of_this_ser
 }
 
 #[test]
-fn a_directory_from_before_3_4_is_refused() {
+fn directory_older_than_etcd_3_4_is_rejected() {
     // Hide the `storageVersion` and `term` keys, which etcd does not write before 3.5. The cluster version is not 3.4
     // either, so the database appears to be older than 3.4.
     let rows = [("storageVersion", "storageVersioN"), ("term\0", "tern\0")];
@@ -628,12 +628,12 @@ fn a_directory_from_before_3_4_is_refused() {
 }
 
 #[test]
-fn a_database_of_another_program_is_refused() {
+fn non_etcd_database_is_rejected() {
     refused(&Etcds::new().edited(&[("meta", "metb")]), "it is not etcd's");
 }
 
 #[test]
-fn a_log_without_a_snapshot_record_is_refused() {
+fn wal_without_a_snapshot_record_is_rejected() {
     let disk = Etcds::new().lay();
     // This entry is too long for the first segment, which is the only one with snapshot records.
     append(&disk, EntryKind::Normal, vec![0; 16 << 10].into());
@@ -643,7 +643,7 @@ fn a_log_without_a_snapshot_record_is_refused() {
 }
 
 #[test]
-fn what_a_lease_has_left_is_heeded_where_only_the_end_of_the_log_says_it() {
+fn lease_checkpoint_in_the_wal_tail_is_applied() {
     let disk = Etcds::new().lay();
     let checkpoints = vec![pb::LeaseCheckpoint { id: 7, remaining_ttl: 5 }];
     let request = pb::LeaseCheckpointRequest { checkpoints };
@@ -661,14 +661,14 @@ fn what_a_lease_has_left_is_heeded_where_only_the_end_of_the_log_says_it() {
 }
 
 #[test]
-fn a_request_that_nobody_knows_is_found_before_anything_is_changed() {
+fn unknown_request_type_is_rejected_before_any_modification() {
     let disk = Etcds::new().lay();
     append(&disk, EntryKind::Normal, Bytes::from_static(b"\xc2\x57\x00"));
     refused(&disk, "request 1400");
 }
 
 #[test]
-fn a_damaged_or_cut_database_is_refused_in_one_line_or_read_all_the_same() {
+fn corrupt_or_truncated_database_loads_or_fails_with_one_line() {
     let mut etcds = Etcds::new();
     let whole = etcds.database.clone();
     let mut found = 0;
@@ -692,7 +692,7 @@ fn a_damaged_or_cut_database_is_refused_in_one_line_or_read_all_the_same() {
 }
 
 #[test]
-fn a_damaged_log_is_refused_and_not_repaired() {
+fn corrupt_wal_is_rejected_and_left_unchanged() {
     let mut etcds = Etcds::new();
     let (_, first) = &mut etcds.segments[0];
     first[300] ^= 4;

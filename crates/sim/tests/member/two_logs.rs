@@ -38,7 +38,7 @@ pub(super) fn copy(disk: &SimDisk, from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_log_may_be_moved_and_an_old_copy_of_it_forgotten() {
+fn wal_can_be_moved_and_a_stale_copy_is_ignored() {
     let disk = SimDisk::new();
     let copy = |from: &str, to: &str| copy(&disk, Path::new(from), Path::new(to));
     let remove = |dir: &str| disk.remove_dir(Path::new(dir)).expect("a working disk");

@@ -52,7 +52,7 @@ fn crash_case(seed: u64) {
 }
 
 #[test]
-fn a_crash_at_any_step_of_the_logs_thread_loses_no_acknowledged_write() {
+fn crash_at_any_step_of_the_wal_thread_loses_no_acknowledged_write() {
     for seed in 0..etched_fuzz::gate_or_all(6, 20) {
         crash_case(seed);
     }

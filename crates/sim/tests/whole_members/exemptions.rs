@@ -253,7 +253,7 @@ fn every_exemption_names_a_heading_of_the_manual() {
 }
 
 #[test]
-fn a_run_fails_only_if_too_many_seeds_use_an_exemption() {
+fn run_fails_only_if_too_many_seeds_use_an_exemption() {
     let (exemption, _, percent_max) = TABLE[0];
     let passes = |users: u64| {
         let mut usage = Usage::default();

@@ -61,12 +61,12 @@ fn survives(timing: Timing, fault: Fault) {
 }
 
 #[test]
-fn expired_leases_do_not_end_the_other_leases_of_their_stream() {
+fn expired_lease_does_not_affect_other_leases_on_its_stream() {
     survives(ROUND_TRIP_150_MS, Fault::None);
 }
 
 #[test]
-fn leases_are_kept_by_way_of_a_far_leader_that_renews_one_in_each_request() {
+fn leases_survive_unbatched_renewals_through_a_distant_leader() {
     for seed in 1..=2 {
         run(3, ROUND_TRIP_150_MS, seed, |cluster, rng| {
             cluster.world.renews_singly = true;
@@ -76,12 +76,12 @@ fn leases_are_kept_by_way_of_a_far_leader_that_renews_one_in_each_request() {
 }
 
 #[test]
-fn reads_are_answered_when_a_round_takes_longer_than_a_second() {
+fn reads_succeed_with_a_600_ms_round_trip() {
     survives(ROUND_TRIP_600_MS, Fault::None);
 }
 
 #[test]
-fn a_leader_that_was_paused_answers_no_read_from_its_old_state() {
+fn paused_leader_serves_no_stale_read() {
     run(3, ROUND_TRIP_150_MS, 1, |cluster, _| {
         let leader = |cluster: &Cluster<'_>| cluster.leader().map(|up| up.member.state.member_id);
         let old = leader(cluster).unwrap();
@@ -97,12 +97,12 @@ fn a_leader_that_was_paused_answers_no_read_from_its_old_state() {
 }
 
 #[test]
-fn a_leader_with_a_slow_log_keeps_the_leases() {
+fn leases_survive_a_slow_leader_wal() {
     survives(LOOPBACK, Fault::SlowLeaderLog);
 }
 
 #[test]
-fn a_leader_with_a_very_slow_log_hands_over_and_keeps_the_leases() {
+fn leader_with_a_very_slow_wal_transfers_leadership_without_losing_leases() {
     run(3, LOOPBACK, 1, |cluster, rng| {
         let leader = |cluster: &Cluster<'_>| cluster.leader().unwrap().member.state.member_id;
         let slow = leader(cluster);
@@ -112,7 +112,7 @@ fn a_leader_with_a_very_slow_log_hands_over_and_keeps_the_leases() {
 }
 
 #[test]
-fn a_renewal_does_not_wait_for_entries_that_the_leader_cannot_apply_yet() {
+fn lease_renewal_does_not_wait_for_unapplied_entries() {
     run(3, LOOPBACK, 1, |cluster, _| {
         let second = Duration::from_secs(1);
         let lease_grant = Some(pb::LeaseGrantRequest { id: 1, ttl: 10 });
@@ -134,17 +134,17 @@ fn a_renewal_does_not_wait_for_entries_that_the_leader_cannot_apply_yet() {
 }
 
 #[test]
-fn a_leader_with_a_slow_store_goes_on_leading() {
+fn cluster_keeps_serving_with_a_slow_leader_store() {
     survives(LOOPBACK, Fault::SlowLeaderStore);
 }
 
 #[test]
-fn a_leader_whose_log_hangs_hands_over() {
+fn leader_with_a_hanging_wal_transfers_leadership() {
     survives(ROUND_TRIP_150_MS, Fault::HangingLeaderLog);
 }
 
 #[test]
-fn a_leader_whose_store_hangs_hands_over() {
+fn leader_with_a_hanging_store_transfers_leadership() {
     survives(LOOPBACK, Fault::HangingLeaderFlusher);
     survives(ROUND_TRIP_150_MS, Fault::HangingLeaderStore);
 }
@@ -154,7 +154,7 @@ pub(crate) fn term(cluster: &Cluster<'_>) -> u64 {
 }
 
 #[test]
-fn a_useless_leader_hands_over_with_one_election_and_no_lease_is_lost() {
+fn degraded_leader_is_replaced_in_one_election_without_losing_leases() {
     for fault in [Fault::StarvedLeader, Fault::LeaderLosesLargeMessages] {
         // With the last timing, the election timeout is shorter than a round of the fitness checks.
         for (members, timing) in [(3, LOOPBACK), (5, ROUND_TRIP_150_MS), (3, (100, 5, 0))] {
@@ -168,7 +168,7 @@ fn a_useless_leader_hands_over_with_one_election_and_no_lease_is_lost() {
 }
 
 #[test]
-fn the_leader_stays_if_no_other_member_would_do_better() {
+fn leader_stays_if_no_follower_is_healthier() {
     /// Injects a fault, given the ids of the leader and its followers.
     type Trouble = fn(&mut Cluster<'_>, [u64; 3]);
     let troubles: [Trouble; 7] = [
@@ -198,14 +198,14 @@ fn the_leader_stays_if_no_other_member_would_do_better() {
 }
 
 #[test]
-fn a_follower_gets_a_snapshot_while_the_flusher_of_its_leader_is_behind() {
+fn follower_receives_a_snapshot_while_the_leader_flusher_lags() {
     survives(LOOPBACK, Fault::FollowerReturns);
 }
 
 /// `ETCHED_VOLUME_SEEDS` gives the number of seeds for a longer run. Odd seeds have three members, and take much
 /// longer.
 #[test]
-fn members_on_small_volumes_outlast_a_random_life() {
+fn members_on_small_volumes_survive_a_random_workload() {
     let seeds = std::env::var("ETCHED_VOLUME_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
         eprintln!("seed {seed}");
@@ -214,14 +214,14 @@ fn members_on_small_volumes_outlast_a_random_life() {
 }
 
 #[test]
-fn the_end_of_a_lease_frees_the_volume_that_its_keys_have_filled() {
+fn lease_revoke_or_expiry_frees_a_full_volume() {
     for is_revoked in [true, false] {
         run(1, LOOPBACK, 1, |cluster, rng| full_volume::check(cluster, is_revoked, rng.next_u64()));
     }
 }
 
 #[test]
-fn clients_do_not_notice_that_leaders_are_killed_in_quick_succession() {
+fn rapid_leader_kills_are_transparent_to_clients() {
     for seed in 1..=3 {
         for (members, kills) in [(3, 1), (5, 2)] {
             // The election timeout is 5 s.
@@ -233,7 +233,7 @@ fn clients_do_not_notice_that_leaders_are_killed_in_quick_succession() {
 }
 
 #[test]
-fn a_lease_expires_only_after_its_leader_has_stopped_waiting_for_an_overdue_quorum() {
+fn leader_with_an_overdue_quorum_does_not_expire_leases() {
     run(3, ROUND_TRIP_150_MS, 1, |cluster, _| {
         let limit = cluster.world.config.request_timeout();
         let lease_grant = Some(pb::LeaseGrantRequest { id: 7, ttl: 3 });

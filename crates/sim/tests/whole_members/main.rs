@@ -68,7 +68,7 @@ fn number(name: &str) -> Option<u64> {
 
 /// Runs the fixed seeds by default. [`seeds`] lists the variables that select others.
 #[test]
-fn simulated_members_stay_equal_whatever_breaks() {
+fn simulated_members_stay_equal_under_faults() {
     let mut all = Outcome::default();
     let run = |seed| run(Profile::Mixed, seed);
     let seeds =
@@ -79,7 +79,7 @@ fn simulated_members_stay_equal_whatever_breaks() {
 }
 
 #[test]
-fn simulated_clusters_outlast_the_loss_of_members() {
+fn simulated_clusters_survive_member_loss() {
     let run = |seed| run(Profile::Membership, seed);
     summary::simulate("membership", MEMBERSHIP_SEEDS, branches::MEMBERSHIP, run, |outcome| {
         assert_eq!(outcome.forced, 1, "every run ends with a forced cluster");
@@ -115,7 +115,7 @@ fn check_enough_happens(all: &Outcome) {
 }
 
 #[test]
-fn one_seed_gives_one_run_of_whole_members() {
+fn same_seed_gives_the_same_cluster_run() {
     for seed in [3, 4, 5] {
         assert_eq!(run(Profile::Mixed, seed), run(Profile::Mixed, seed));
     }

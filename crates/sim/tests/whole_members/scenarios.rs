@@ -28,7 +28,7 @@ const KILL: u64 = 0;
 const POWER_CUT: u64 = 1;
 
 #[test]
-fn a_sole_voter_that_repeats_a_term_has_sent_nothing_to_its_learner() {
+fn sole_voter_sends_nothing_to_its_learner_before_persisting_its_term() {
     run(1, LOOPBACK, 1, |cluster, _| {
         add_learner(cluster);
         let mut terms = Vec::new();
@@ -46,7 +46,7 @@ fn a_sole_voter_that_repeats_a_term_has_sent_nothing_to_its_learner() {
 }
 
 #[test]
-fn a_forced_cluster_continues_after_the_removed_leader_of_two_takes_the_quorum() {
+fn force_new_cluster_recovers_from_quorum_loss_after_removing_the_leader_of_two() {
     let test = |cluster: &mut Cluster<'_>, _: &mut Rng| {
         cluster.write();
         let node_id = cluster.leader().unwrap().member.state.member_id;
@@ -73,7 +73,7 @@ fn a_forced_cluster_continues_after_the_removed_leader_of_two_takes_the_quorum()
 }
 
 #[test]
-fn the_leader_of_two_recovers_from_a_crash_just_after_committing_the_removal_of_its_follower() {
+fn leader_of_two_recovers_from_a_crash_after_committing_follower_removal() {
     run(2, ROUND_TRIP_150_MS, 1, |cluster, _| {
         let leader = cluster.leader().unwrap().member.state.member_id;
         let at = leader as usize - 1;
@@ -99,7 +99,7 @@ fn the_leader_of_two_recovers_from_a_crash_just_after_committing_the_removal_of_
 }
 
 #[test]
-fn a_snapshot_that_is_ahead_of_its_message_applies_no_entry_twice() {
+fn snapshot_ahead_of_its_message_applies_no_entry_twice() {
     let test = |cluster: &mut Cluster<'_>, _: &mut Rng| {
         let follower = cluster.leader().unwrap().member.state.member_id as usize % 3;
         cluster.hosts[follower].crash(KILL, &cluster.world);
@@ -118,7 +118,7 @@ fn a_snapshot_that_is_ahead_of_its_message_applies_no_entry_twice() {
 }
 
 #[test]
-fn a_repair_keeps_an_acknowledged_entry_that_its_donor_lacks() {
+fn store_repair_keeps_an_acknowledged_entry_that_the_donor_lacks() {
     run(3, ROUND_TRIP_150_MS, 1, |cluster, rng| {
         cluster.run_for(cluster.world.config.election_timeout);
         let leader = cluster.leader().unwrap().member.state.member_id as usize - 1;
@@ -137,7 +137,7 @@ fn a_repair_keeps_an_acknowledged_entry_that_its_donor_lacks() {
 }
 
 #[test]
-fn a_watch_resumes_if_enabling_authentication_closes_its_stream_with_queued_events() {
+fn watch_resumes_after_auth_enable_closes_its_stream_with_queued_events() {
     run(1, LOOPBACK, 1, |cluster, rng| {
         for kind in [Kind::Watch; 20] {
             cluster.act(&Action { step: 0, kind, seed: rng.next_u64() });
@@ -160,7 +160,7 @@ fn a_watch_resumes_if_enabling_authentication_closes_its_stream_with_queued_even
 }
 
 #[test]
-fn a_watch_from_the_compact_revision_gets_a_deletion_at_that_revision() {
+fn watch_from_the_compact_revision_receives_a_delete_at_that_revision() {
     run(1, LOOPBACK, 1, |cluster, _| {
         cluster.write();
         let delete_range = Some(pb::DeleteRangeRequest { key: "k".into(), ..Default::default() });
@@ -176,7 +176,7 @@ fn a_watch_from_the_compact_revision_gets_a_deletion_at_that_revision() {
 }
 
 #[test]
-fn a_member_elected_during_an_unbatched_renewal_renews_in_batches() {
+fn member_elected_during_an_unbatched_renewal_renews_in_batches() {
     const LEASES: i64 = 300;
     async fn renew(member: Arc<MemberState>, leases: i64) -> Result<(), String> {
         let mut renewals = Renewals::new(member);
@@ -211,7 +211,7 @@ fn a_member_elected_during_an_unbatched_renewal_renews_in_batches() {
 }
 
 #[test]
-fn leases_with_checkpoints_are_kept_by_a_far_leader_with_a_slow_store() {
+fn checkpointed_leases_survive_a_distant_leader_with_a_slow_store() {
     let interval = Duration::from_secs(3);
     run_with(
         3,

@@ -90,7 +90,7 @@ impl Summary {
 }
 
 #[test]
-fn only_a_long_run_fails_if_it_misses_a_branch() {
+fn only_a_long_run_fails_on_an_unreached_branch() {
     let passes = |seeds: u64, reached_by_first: &str| {
         let mut summary = Summary::new("test", &["common", "rare"]);
         summary.add(&Counts::from([(reached_by_first.to_owned(), 1)]));

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_frequent_misses_make_the_cache_cold_and_only_for_a_while() {
+    fn frequent_misses_mark_cache_cold_temporarily() {
         for (hits, is_cold) in [(0, true), (10, true), (100, false)] {
             let times = ReadTimes::new();
             let now = Instant::now();

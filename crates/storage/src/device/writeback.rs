@@ -193,14 +193,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_piece_has_few_runs_and_few_blocks() {
+    fn writeback_piece_limits_runs_and_blocks() {
         let found = pieces(&(0..130).chain((200..280).step_by(2)).collect());
         let expected = [(0..128, 1, 128), (128..261, 32, 33), (262..279, 9, 9)];
         assert_eq!(found, expected.map(|(span, runs, blocks)| Piece { span, runs, blocks }));
     }
 
     #[test]
-    fn long_pauses_need_a_throttled_disk_a_busy_log_and_a_store_that_keeps_up() {
+    fn long_pause_requires_throttled_disk_active_wal_and_no_urgency() {
         let piece = Piece { span: 0..64, runs: 32, blocks: 32 };
         let started = Instant::now();
         let now = started + THROTTLED_PIECE;
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_piece_fails_the_sync_and_a_file_without_a_log_has_no_pieces() {
+    fn writeback_runs_only_with_wal_activity_and_propagates_errors() {
         let writeback = Writeback::default();
         let dirty = (0..1000).collect();
         let run = || writeback.run(&dirty, |_| Err(io::Error::other("a bad disk")));

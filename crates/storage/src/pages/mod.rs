@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_that_changed_behind_our_back_is_refused_even_inside_a_larger_read() {
+    fn externally_modified_block_fails_multi_block_read() {
         let pages = pages();
         pages.write(4096, &[7; 2 * BLOCK]).unwrap();
         let mut out = vec![0; 2 * BLOCK];
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_is_believed_at_the_first_read_and_then_held_to_it() {
+    fn first_read_records_checksum_for_later_reads() {
         let pages = pages();
         pages.inner.write(4096, &[1; BLOCK]).unwrap();
         let mut out = vec![0; BLOCK];
@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_and_grown_file_is_unknown_again() {
+    fn truncation_clears_checksums_of_removed_blocks() {
         let pages = pages();
         pages.write(8192, &[1; BLOCK]).unwrap();
         pages.set_len(8192).unwrap();
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_than_a_piece_is_written_between_two_syncs_and_a_read_waits_for_none() {
+    fn writer_syncs_every_interval_but_readers_never_sync() {
         let (pages, syncs) = counting(usize::MAX);
         as_writer(|| write_pieces(&pages, 3)).unwrap();
         assert_eq!(syncs.load(Ordering::Relaxed), 3);
@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn short_syncs_are_more_frequent_only_while_they_are_asked_for() {
+    fn short_sync_interval_applies_only_within_its_scope() {
         let (pages, syncs) = counting(usize::MAX);
         with_sync_interval(SyncInterval::Short, || as_writer(|| write_pieces(&pages, 1))).unwrap();
         assert_eq!(syncs.load(Ordering::Relaxed), 8);
@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_sync_that_failed_no_other_one_succeeds() {
+    fn failed_sync_fails_all_later_writes_and_syncs() {
         let (pages, syncs) = counting(1);
         assert!(as_writer(|| write_pieces(&pages, 3)).is_err());
         assert!(pages.sync_data().is_err());
@@ -508,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn after_shutting_nothing_is_written() {
+    fn writes_fail_after_writes_are_stopped() {
         let pages = pages();
         pages.writes_stopped.store(true, Ordering::Release);
         assert!(pages.write(4096, &[1]).is_err());

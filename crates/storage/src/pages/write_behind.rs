@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn it_reads_as_a_file_that_is_written_at_once() {
+    fn write_behind_reads_match_plain_file() {
         let (behind, _) = behind(Full::Never);
         let plain = InMemoryBackend::new();
         plain.set_len(LENGTH).unwrap();
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_that_come_in_any_order_are_written_in_long_runs() {
+    fn out_of_order_pages_are_coalesced_into_runs() {
         let (behind, log) = behind(Full::Never);
         for block in [3_u64, 1, 2, 9, 4, 1, 10] {
             behind.write(block * BLOCK as u64, &[block as u8; BLOCK]).unwrap();
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_is_full_behind_is_told_with_the_next_piece_and_for_good() {
+    fn background_disk_full_error_fails_all_later_operations() {
         for full in [Full::AfterWrites(1), Full::AtASync] {
             let (behind, log) = behind(full);
             let pieces = |pieces: usize| {

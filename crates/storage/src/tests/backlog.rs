@@ -21,7 +21,7 @@ fn file_with_backlog() -> (File, VolumeFile) {
 }
 
 #[test]
-fn waiting_writes_are_read_and_later_reach_the_file_in_their_order() {
+fn backlogged_writes_are_readable_and_drain_in_order() {
     let (file, volume) = file_with_backlog();
     let expected = [1, 1, 2, 3, 4, 1, 0, 5, 6, 0];
     assert_eq!((volume.len().unwrap(), volume.backlog()), (10, (4, PAGE)));
@@ -38,7 +38,7 @@ fn waiting_writes_are_read_and_later_reach_the_file_in_their_order() {
 }
 
 #[test]
-fn only_a_write_that_lacks_space_is_repeated() {
+fn only_disk_full_writes_are_retried() {
     for fails in [("s", StorageFull), ("w", Other)] {
         let (file, volume) = file_with_backlog();
         file.get().fails = Some(fails);
@@ -57,7 +57,7 @@ fn only_a_write_that_lacks_space_is_repeated() {
 }
 
 #[test]
-fn a_checkpoint_that_waits_is_reported_and_no_commit_follows_it() {
+fn backlogged_checkpoint_is_reported_and_blocks_later_commits() {
     let disk = Disk::default();
     let storage =
         disk.open_with(Options { survives_full_disk: true, ..Options::default() }).unwrap();
@@ -75,7 +75,7 @@ fn a_checkpoint_that_waits_is_reported_and_no_commit_follows_it() {
 }
 
 #[test]
-fn a_block_goes_back_once_and_only_if_neither_the_checkpoint_nor_a_later_write_has_it() {
+fn free_block_is_released_once_and_only_if_unused() {
     let (disk, storage) = filled(80, 990);
     let file = disk.file();
     let volume = storage.writer().file.pages.medium().unwrap();
@@ -120,7 +120,7 @@ fn a_block_goes_back_once_and_only_if_neither_the_checkpoint_nor_a_later_write_h
 }
 
 #[test]
-fn neighbouring_blocks_go_back_in_one_call_and_no_more_than_are_wanted() {
+fn adjacent_blocks_are_released_in_one_call_up_to_requested_size() {
     let file = filled(1, 1).0.file();
     let end = file.len().unwrap() + 64 * PAGE;
     let mut calls = Vec::new();
@@ -135,7 +135,7 @@ fn neighbouring_blocks_go_back_in_one_call_and_no_more_than_are_wanted() {
 }
 
 #[test]
-fn a_large_waiting_write_asks_for_all_of_its_blocks() {
+fn backlog_counts_all_blocks_of_large_write() {
     let file = File::default();
     file.get().fails = Some(("w", StorageFull));
     let volume = VolumeFile::new(Arc::new(file), true);

@@ -5,7 +5,7 @@ use crate::trees::BLOCK;
 use crate::{Applied, Commit, Durability, Error, Options};
 
 #[test]
-fn neither_a_removal_nor_a_commit_takes_the_index_or_the_term_back() {
+fn applied_index_and_term_never_go_backwards() {
     let commit = |index, term| Commit { applied: Applied { index, term }, ..Commit::default() };
     let (_, storage) = filled(2, 1);
     checkpoint(&storage, commit(5, 2));
@@ -19,7 +19,7 @@ fn neither_a_removal_nor_a_commit_takes_the_index_or_the_term_back() {
 }
 
 #[test]
-fn a_file_is_closed_cleanly_only_after_a_checkpoint() {
+fn file_is_closed_cleanly_only_after_checkpoint() {
     for (durability, is_kept) in [(Durability::Buffered, false), (Durability::Checkpoint, true)] {
         let (disk, storage) = filled(0, 0);
         storage.commit(&adding(0..1, 1), durability).unwrap();
@@ -31,7 +31,7 @@ fn a_file_is_closed_cleanly_only_after_a_checkpoint() {
 }
 
 #[test]
-fn a_commit_of_four_pieces_is_synced_less_often_than_a_smaller_one() {
+fn large_commit_syncs_less_often_than_smaller_commit() {
     let [smaller, large] = [511, 512].map(|length| {
         let disk = Disk::default();
         let unsynced_bytes = 2 * BLOCK;

@@ -6,7 +6,7 @@ use super::disk::{Disk, MIB, adding, at, checkpoint, filled, mains, removing};
 use crate::{Commit, Error, Options, Storage, Table};
 
 #[test]
-fn a_copy_gets_the_changes_behind_it_and_the_old_file_stays_for_its_readers() {
+fn defrag_includes_concurrent_changes_and_keeps_old_file_for_readers() {
     let (disk, storage) = filled(10, 100);
     let reader = storage.view();
     let mut copy = storage.begin_defragment().unwrap();
@@ -30,7 +30,7 @@ fn a_copy_gets_the_changes_behind_it_and_the_old_file_stays_for_its_readers() {
 }
 
 #[test]
-fn a_copy_has_checksums_of_its_own() {
+fn defrag_copy_has_separate_checksums() {
     let options =
         Options { cache_bytes: 0, checksums: Some(Default::default()), ..Options::default() };
     let storage = Disk::default().open_with(options).unwrap();
@@ -41,7 +41,7 @@ fn a_copy_has_checksums_of_its_own() {
 }
 
 #[test]
-fn a_copy_without_space_is_removed_and_never_waits_in_memory() {
+fn defrag_on_full_disk_removes_copy_without_backlog() {
     let disk = Disk::default();
     let storage =
         disk.open_with(Options { survives_full_disk: true, ..Options::default() }).unwrap();
@@ -51,14 +51,14 @@ fn a_copy_without_space_is_removed_and_never_waits_in_memory() {
 }
 
 #[test]
-fn nothing_is_written_after_a_rename_that_may_have_happened() {
+fn storage_stops_after_ambiguous_rename_failure() {
     let (disk, storage) = filled(1, 1);
     disk.get().install_fails = true;
     assert!(storage.defragment().is_err() && storage.check().is_err());
 }
 
 #[test]
-fn a_copy_needs_space_only_for_what_it_still_lacks() {
+fn defrag_requires_space_only_for_remaining_data() {
     let (disk, storage) = filled(100, 15_000);
     storage.check_space_for_copy().unwrap();
     assert_eq!(storage.uncounted_bytes(), 0);
@@ -81,7 +81,7 @@ fn a_copy_needs_space_only_for_what_it_still_lacks() {
 }
 
 #[test]
-fn a_small_store_is_copied_with_its_rows_and_without_a_count_of_its_pages() {
+fn defrag_of_small_store_keeps_rows_and_sizes() {
     let (disk, storage) = filled(1, 1);
     let rows = ["a", "b"].map(|key| (Table::Lease, key.into(), Some("lease".into())));
     checkpoint(&storage, Commit { rows: rows.into(), ..Commit::default() });
@@ -105,14 +105,14 @@ fn large(count: i64) -> (Disk, Storage) {
 }
 
 #[test]
-fn a_quick_step_ends_after_sixteen_slices() {
+fn quick_defrag_step_stops_after_sixteen_slices() {
     let (_, storage) = large(17);
     let mut copy = storage.begin_defragment().unwrap();
     assert_eq!((copy.step_quickly().unwrap(), copy.records()), (true, 16));
 }
 
 #[test]
-fn a_copy_that_has_caught_up_much_is_synced_again_before_commits_wait() {
+fn defrag_syncs_again_after_large_catch_up_before_blocking_commits() {
     let [small_bytes, large_bytes] = [0, 3].map(|count| {
         let (disk, storage) = large(count);
         let copy = storage.begin_defragment().unwrap();

@@ -9,7 +9,7 @@ use crate::guard::ErrorGuard;
 use crate::{Error, describe_panic};
 
 #[test]
-fn the_panic_hook_gets_a_line_only_for_a_panic_inside_the_file() {
+fn describe_panic_covers_only_panics_inside_guard() {
     thread_local! {
         static LINES: RefCell<Vec<Option<String>>> = const { RefCell::new(Vec::new()) };
     }
@@ -26,7 +26,7 @@ fn the_panic_hook_gets_a_line_only_for_a_panic_inside_the_file() {
 }
 
 #[test]
-fn a_file_that_is_no_store_is_named_for_what_it_is() {
+fn open_error_identifies_empty_bbolt_and_unknown_files() {
     let bbolt = [&[0; 16][..], &[0xED, 0xDA, 0x0C, 0xED]].concat();
     let disk = filled(1, 1).0;
     for (bytes, what) in [(vec![], "it is empty"), (bbolt, "bbolt"), (vec![1; 20], "unknown")] {
@@ -37,7 +37,7 @@ fn a_file_that_is_no_store_is_named_for_what_it_is() {
 }
 
 #[test]
-fn a_failure_that_shows_no_wrong_bytes_is_no_damage() {
+fn upgrade_and_previous_io_errors_are_not_damage() {
     let guard = ErrorGuard::new("db");
     assert!(matches!(guard.redb("open", redb::Error::UpgradeRequired(2)), Error::Foreign { .. }));
     assert!(matches!(guard.redb("read", redb::Error::PreviousIo), Error::Stopped { .. }));

@@ -13,7 +13,7 @@ use crate::trees::BLOCK;
 use crate::{Applied, Commit, Durability, Error, Medium, Options, ReplacedFile, Storage};
 
 #[test]
-fn only_a_failed_read_of_a_sector_is_damage() {
+fn only_eio_on_read_counts_as_damage() {
     let is_damage = |(action, code): (_, Errno)| {
         Error::Io { file: String::new(), action, source: code.into() }.is_damage()
     };
@@ -24,7 +24,7 @@ fn only_a_failed_read_of_a_sector_is_damage() {
 }
 
 #[test]
-fn a_file_that_cannot_be_opened_does_not_count_as_missing() {
+fn unopenable_file_is_not_treated_as_missing() {
     let directory = tempfile::tempdir().unwrap();
     assert!(FileMedium::new(directory.path()).open_main().is_err());
     assert!(ReadOnlyMedium::new(directory.path()).open_main().is_err());
@@ -33,7 +33,7 @@ fn a_file_that_cannot_be_opened_does_not_count_as_missing() {
 }
 
 #[test]
-fn a_file_that_has_taken_the_name_of_the_store_gets_no_holes() {
+fn holes_are_not_punched_in_file_renamed_over_store() {
     let directory = tempfile::tempdir().unwrap();
     let [path, other] = ["db", "other"].map(|name| directory.path().join(name));
     let mut bytes = vec![1; 8 * BLOCK];
@@ -57,7 +57,7 @@ fn a_file_that_has_taken_the_name_of_the_store_gets_no_holes() {
 }
 
 #[test]
-fn a_write_over_a_file_that_is_only_read_keeps_the_rest_of_its_block() {
+fn read_only_overlay_write_preserves_rest_of_block() {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, [[1; BLOCK], [2; BLOCK], [3; BLOCK]].as_flattened()).unwrap();
     let medium = ReadOnlyMedium::new(file.path());
@@ -70,7 +70,7 @@ fn a_write_over_a_file_that_is_only_read_keeps_the_rest_of_its_block() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn a_start_gets_the_margin_in_steps() {
+fn margin_is_released_in_steps_at_startup() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let mut medium = FileMedium::new(file.path());
     medium.margin = Some(file.path().into());
@@ -93,7 +93,7 @@ fn a_start_gets_the_margin_in_steps() {
 /// Uses the `/proc` directory of a process's open files, which Linux cannot fsync.
 #[test]
 #[cfg(target_os = "linux")]
-fn a_file_is_opened_only_after_its_name_is_synced() {
+fn open_fsyncs_parent_directory() {
     use std::os::fd::AsRawFd;
 
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -105,7 +105,7 @@ fn a_file_is_opened_only_after_its_name_is_synced() {
 }
 
 #[test]
-fn an_open_removes_an_unfinished_copy_unless_another_process_makes_it() {
+fn open_removes_unfinished_copy_unless_locked() {
     let directory = tempfile::tempdir().unwrap();
     let [path, copy] = ["db", "db.new"].map(|name| directory.path().join(name));
     let other = fs::File::create(&copy).unwrap();
@@ -118,7 +118,7 @@ fn an_open_removes_an_unfinished_copy_unless_another_process_makes_it() {
 }
 
 #[test]
-fn a_file_that_is_only_read_gets_no_holes_and_no_margin() {
+fn read_only_medium_punches_no_holes_and_reserves_no_margin() {
     let medium = ReadOnlyMedium::new("db".as_ref());
     let hole = 0..PAGE;
     medium.reserve(PAGE);
@@ -128,7 +128,7 @@ fn a_file_that_is_only_read_gets_no_holes_and_no_margin() {
 }
 
 #[test]
-fn a_growing_margin_adds_no_bytes_to_a_copy_of_its_folder() {
+fn margin_file_keeps_zero_length_when_growing() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let mut medium = FileMedium::new(file.path());
     medium.margin = Some(file.path().into());
@@ -138,14 +138,14 @@ fn a_growing_margin_adds_no_bytes_to_a_copy_of_its_folder() {
 }
 
 #[test]
-fn a_file_without_leases_does_not_seem_to_have_other_readers() {
+fn is_only_handle_fails_without_file_lease_support() {
     let directory = tempfile::tempdir().unwrap();
     assert!(fs::File::open(directory.path()).unwrap().is_only_handle().is_err());
 }
 
 /// Root can write to any file, so as root this only tests the normal open path.
 #[test]
-fn a_server_and_the_reader_of_a_protected_file_exclude_each_other() {
+fn server_and_reader_of_write_protected_file_exclude_each_other() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let open = |()| redb::backends::FileBackend::new(file.reopen().unwrap()).unwrap();
     let [early, late] = [(); 2].map(open);
@@ -161,7 +161,7 @@ fn a_server_and_the_reader_of_a_protected_file_exclude_each_other() {
 }
 
 #[test]
-fn the_file_of_a_killed_writer_is_closed_only_at_the_end_of_its_log() {
+fn killed_file_is_marked_clean_only_after_full_wal_replay() {
     let directory = tempfile::tempdir().unwrap();
     let [running, killed] = ["running", "killed"].map(|name| directory.path().join(name));
     let _running = Storage::open(&running, Options::default()).unwrap();

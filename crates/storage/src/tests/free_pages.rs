@@ -33,7 +33,7 @@ fn allocation_after<T>(
 }
 
 #[test]
-fn free_pages_become_holes_when_a_commit_needs_them_unless_another_program_would_take_them() {
+fn commit_punches_holes_for_space_unless_another_process_fills_volume() {
     for (holes, available, wanted, outcome) in [
         (true, 64, 2, (true, [2, 8])),
         (true, 12, 2, (true, [2, 4])),
@@ -53,7 +53,7 @@ fn free_pages_become_holes_when_a_commit_needs_them_unless_another_program_would
 }
 
 #[test]
-fn the_log_gets_space_only_if_half_of_the_margin_stays() {
+fn space_is_released_for_wal_only_if_half_of_margin_remains() {
     let (disk, storage) = with_free_pages(0, true);
     for (available, outcome) in
         [(14, (false, [0, 8])), (8, (false, [0, 8])), (11, (true, [0, 6])), (9, (true, [0, 4]))]
@@ -70,7 +70,7 @@ fn the_log_gets_space_only_if_half_of_the_margin_stays() {
 }
 
 #[test]
-fn on_a_filled_volume_free_pages_go_back_only_for_a_copy_that_then_fits() {
+fn full_volume_releases_free_pages_only_if_defrag_copy_then_fits() {
     for (reserved, file) in [(8, 0), (1, 2)] {
         let (disk, storage) = with_free_pages(2, true);
         disk.reserve(reserved * MIB);
@@ -80,7 +80,7 @@ fn on_a_filled_volume_free_pages_go_back_only_for_a_copy_that_then_fits() {
 }
 
 #[test]
-fn without_a_margin_a_waiting_write_gets_some_free_pages() {
+fn backlogged_write_releases_free_pages_when_margin_is_empty() {
     let (disk, storage) = with_free_pages(2, true);
     disk.reserve(0);
     disk.file().get().fails = Some(("w", StorageFull));

@@ -22,7 +22,7 @@ fn saved() -> (Disk, Storage) {
 }
 
 #[test]
-fn an_index_becomes_durable_only_after_the_log() {
+fn saved_index_becomes_durable_only_after_wal_sync() {
     let (disk, storage) = saved();
     for is_synced in [false, true] {
         storage.index_writer().checkpoint(|| is_synced).unwrap();
@@ -33,7 +33,7 @@ fn an_index_becomes_durable_only_after_the_log() {
 }
 
 #[test]
-fn an_index_knows_the_removals_of_its_records_until_it_is_discarded() {
+fn saved_index_tracks_removed_records_until_discarded() {
     let (disk, storage) = saved();
     checkpoint(&storage, Commit { removed: [1, 4, 5].map(at).into(), ..adding(5..7, 79) });
     assert_eq!(storage.index_status().changed_bytes, Some(5 * (100 + 256)));
@@ -53,7 +53,7 @@ fn an_index_knows_the_removals_of_its_records_until_it_is_discarded() {
 }
 
 #[test]
-fn a_damaged_index_lets_the_file_open_but_is_not_used_and_allows_no_holes() {
+fn corrupt_index_passes_open_check_but_fails_index_check_and_prevents_holes() {
     let (disk, storage) = saved();
     checkpoint(&storage, Commit::default());
     storage.check_index().unwrap();
@@ -73,7 +73,7 @@ fn a_damaged_index_lets_the_file_open_but_is_not_used_and_allows_no_holes() {
 }
 
 #[test]
-fn only_new_blocks_of_an_index_must_leave_the_margin() {
+fn index_writes_respect_margin_but_discard_does_not() {
     let (disk, storage) = saved();
     let mut writer = storage.index_writer();
     writer.begin();
@@ -85,7 +85,7 @@ fn only_new_blocks_of_an_index_must_leave_the_margin() {
 }
 
 #[test]
-fn an_index_whose_blocks_run_backwards_is_refused() {
+fn index_state_with_inverted_block_range_is_rejected() {
     let decode = |end| {
         IndexState::decode(
             [0, 0, 0, 0, 0, 0, 0, 0, 5, end, 0, 0].map(u64::to_le_bytes).as_flattened(),
@@ -96,7 +96,7 @@ fn an_index_whose_blocks_run_backwards_is_refused() {
 
 /// An older release would remove records without recording the removals for the index.
 #[test]
-fn an_index_or_a_commit_gives_an_older_file_the_present_format() {
+fn index_save_or_commit_upgrades_file_format() {
     assert_format_rises(|_| ());
     assert_format_rises(|storage| {
         let mut writer = storage.index_writer();
@@ -125,7 +125,7 @@ fn assert_format_rises(before_checkpoint: fn(&Storage)) {
 }
 
 #[test]
-fn a_start_gets_the_blocks_of_the_newest_whole_index_and_the_records_after_it() {
+fn open_returns_newest_complete_index_and_newer_records() {
     let (disk, storage) = saved();
     let mut writer = storage.index_writer();
     let blocks = [vec![7], vec![8]];

@@ -34,7 +34,7 @@ fn searches(disk: &Disk, storage: &Storage, available: u64, wanted: u64) -> bool
 }
 
 #[test]
-fn the_margin_is_resized_only_for_a_large_difference_and_grows_only_into_enough_space() {
+fn margin_resizes_only_on_large_difference_and_with_enough_space() {
     let (disk, storage) = filled(1, 1);
     for (reserved, available, after) in [
         (15 * MIB / 2, 64 * MIB, 15 * MIB / 2),
@@ -50,7 +50,7 @@ fn the_margin_is_resized_only_for_a_large_difference_and_grows_only_into_enough_
 }
 
 #[test]
-fn a_volume_that_reserves_nothing_is_asked_once_and_one_without_a_size_never() {
+fn reserve_is_tried_once_if_unsupported_and_never_on_unbounded_volume() {
     for (total, margin_requests) in
         [(64 * MIB, &[8 * MIB][..]), (1 << 40, &[32 * MIB]), (u64::MAX, &[])]
     {
@@ -64,7 +64,7 @@ fn a_volume_that_reserves_nothing_is_asked_once_and_one_without_a_size_never() {
 }
 
 #[test]
-fn the_margin_takes_no_space_from_a_running_copy() {
+fn margin_does_not_grow_during_defrag() {
     let (disk, storage) = filled(1, 1);
     let _copy = storage.begin_defragment().unwrap();
     disk.reserve(0);
@@ -73,7 +73,7 @@ fn the_margin_takes_no_space_from_a_running_copy() {
 }
 
 #[test]
-fn another_program_has_filled_the_volume_only_if_most_of_the_margin_was_there() {
+fn external_disk_fill_is_detected_only_if_most_of_margin_was_reserved() {
     let (disk, storage) = with_free_pages(0, true);
     for (reserved, after) in [(6 * MIB, 4 * MIB), (6 * MIB + 1, 6 * MIB + 1)] {
         disk.reserve(reserved);
@@ -85,7 +85,7 @@ fn another_program_has_filled_the_volume_only_if_most_of_the_margin_was_there() 
 }
 
 #[test]
-fn free_pages_are_searched_and_counted_only_for_a_commit_that_lacks_space() {
+fn free_page_search_runs_only_when_commit_lacks_space() {
     let (disk, storage) = with_free_pages(1, false);
     for _ in 0..2 {
         let max_size = 4 * MIB + free(&disk, &storage, 16) - COMMIT_BYTES - allocator(&disk);
@@ -99,7 +99,7 @@ fn free_pages_are_searched_and_counted_only_for_a_commit_that_lacks_space() {
 }
 
 #[test]
-fn unknown_free_pages_are_searched_early_if_they_exceed_the_margin() {
+fn free_page_search_runs_early_when_unknown_pages_exceed_margin() {
     let (disk, storage) = with_free_pages(2, false);
     let (rows, pages) = storage.view().rows_and_pages();
     let unused = allocated_bytes(&disk) - pages.in_use(rows);
@@ -113,7 +113,7 @@ fn unknown_free_pages_are_searched_early_if_they_exceed_the_margin() {
 }
 
 #[test]
-fn without_holes_single_free_pages_count_for_records_only_while_half_of_the_margin_is_left() {
+fn without_hole_punching_single_free_pages_count_only_above_half_margin() {
     for holes in [false, true] {
         let (disk, storage) = with_free_pages(0, holes);
         let scattered = removing((100..400).filter(|main| main % 4 > 0 || *main > 340));
@@ -139,7 +139,7 @@ fn without_holes_single_free_pages_count_for_records_only_while_half_of_the_marg
 }
 
 #[test]
-fn space_is_also_made_for_bytes_that_wait_in_memory() {
+fn space_check_includes_buffered_bytes() {
     let (disk, storage) = with_free_pages(0, true);
     storage.commit(&adding(100..101, 1), Durability::Buffered).unwrap();
     let max_size = 4 * MIB - COMMIT_BYTES - allocator(&disk) - crate::record_bytes(1);
@@ -154,7 +154,7 @@ fn space_is_also_made_for_bytes_that_wait_in_memory() {
 }
 
 #[test]
-fn free_pages_stay_in_place_of_what_half_of_the_margin_lacks() {
+fn free_pages_are_kept_to_cover_margin_shortfall() {
     let (disk, storage) = with_free_pages(2, true);
     disk.reserve(3 * MIB);
     spare(&disk, &storage, 6 * MIB, 0);
@@ -172,7 +172,7 @@ fn pieces(disk: &Disk, storage: &Storage, commit: Commit) -> Vec<u64> {
 }
 
 #[test]
-fn a_waiting_commit_gets_the_margin_in_few_pieces_and_little_more_than_it_needs() {
+fn backlogged_commit_releases_margin_in_few_steps_with_little_excess() {
     let (disk, storage) = with_free_pages(0, true);
     disk.file().get().writable = Some(0);
     let pieces = pieces(&disk, &storage, adding(100..300, 4000));
@@ -184,7 +184,7 @@ fn a_waiting_commit_gets_the_margin_in_few_pieces_and_little_more_than_it_needs(
 }
 
 #[test]
-fn a_program_that_takes_each_piece_of_the_margin_gets_only_small_ones() {
+fn margin_is_released_in_small_steps_when_another_process_takes_the_space() {
     let (disk, storage) = with_free_pages(0, true);
     disk.file().get().fails = Some(("w", StorageFull));
     assert_eq!(pieces(&disk, &storage, Commit::default()), (1..=16).collect::<Vec<_>>());
@@ -192,7 +192,7 @@ fn a_program_that_takes_each_piece_of_the_margin_gets_only_small_ones() {
 
 /// Some file systems count a block for an empty file.
 #[test]
-fn the_last_block_of_the_margin_does_not_keep_free_pages_from_a_waiting_write() {
+fn backlogged_write_releases_free_pages_when_margin_has_one_block() {
     let (disk, storage) = with_free_pages(2, true);
     let before = allocated_bytes(&disk);
     disk.reserve(PAGE);
@@ -203,7 +203,7 @@ fn the_last_block_of_the_margin_does_not_keep_free_pages_from_a_waiting_write() 
 }
 
 #[test]
-fn the_log_gets_free_pages_only_if_they_suffice_and_not_more_than_it_can_use() {
+fn free_pages_are_released_for_wal_only_if_sufficient_and_only_as_needed() {
     // Each case gives the MiB of free pages before, whether holes are supported, and the MiB after. The margin is 2
     // MiB, and a WAL segment is 5 MiB.
     for (before, holes, after) in [(5, true, 5), (6, false, 6), (10, true, 3)] {
@@ -217,7 +217,7 @@ fn the_log_gets_free_pages_only_if_they_suffice_and_not_more_than_it_can_use() {
 }
 
 #[test]
-fn a_copy_gets_free_pages_only_if_it_lacks_space_and_they_are_enough() {
+fn free_pages_are_released_for_defrag_only_if_needed_and_sufficient() {
     let (disk, storage) = with_free_pages(2, true);
     let releases_pages = |available| {
         let before = allocated_bytes(&disk);
@@ -233,7 +233,7 @@ fn a_copy_gets_free_pages_only_if_it_lacks_space_and_they_are_enough() {
 }
 
 #[test]
-fn a_copy_needs_space_for_its_buffer_and_for_the_writes_during_it() {
+fn defrag_space_estimate_includes_buffer_and_concurrent_writes() {
     // An empty copy has 20 pages, and the estimate allows for an error of one eighth.
     let copy = 20 * PAGE;
     for (total, left) in [(64 * MIB, 2 * MIB + copy), (2 * MIB, MIB / 8)] {

@@ -36,14 +36,14 @@ fn pages_moved((disk, storage): &(Disk, Storage), removed: impl IntoIterator<Ite
 }
 
 #[test]
-fn the_limit_of_a_page_for_each_removal_counts_the_leaves_exactly() {
+fn repack_write_limit_counts_leaves_exactly() {
     // Four rows of 1023 bytes fill a leaf to its last byte. With a byte more, only three fit.
     assert_eq!(pages_freed(&filled(40, row(1023)).1, &[4, 8, 12, 16, 19]), 1);
     assert_eq!(pages_freed(&filled(40, row(1024)).1, &[3, 6, 9, 12, 17]), 0);
 }
 
 #[test]
-fn a_run_ends_before_more_than_four_pages_without_a_removal() {
+fn repack_run_ends_at_more_than_four_pages_without_removals() {
     let written = |last| {
         let store = with_rows(&[(341, 24), (4092, 1), (2046, 5), (last, 1), (341, 120)]);
         pages_moved(&store, (0..24).step_by(2).chain([23]).chain(31..40))
@@ -53,13 +53,13 @@ fn a_run_ends_before_more_than_four_pages_without_a_removal() {
 }
 
 #[test]
-fn rows_that_each_need_a_page_are_not_written_again() {
+fn page_sized_rows_are_not_repacked() {
     let one = pages_moved(&filled(40, 3000), [4]);
     assert!(pages_moved(&filled(40, 3000), (4..34).filter(|main| main % 3 != 2)) <= one + 1);
 }
 
 #[test]
-fn the_leaves_between_far_removals_are_not_read() {
+fn leaves_between_distant_removals_are_not_read() {
     let reads = |removed: [i64; 2]| {
         let (disk, storage) = filled(60, 990);
         disk.file().get().reads = 0;
@@ -72,7 +72,7 @@ fn the_leaves_between_far_removals_are_not_read() {
 }
 
 #[test]
-fn a_missing_record_costs_no_walk() {
+fn removing_missing_record_does_not_scan() {
     let (disk, storage) = filled(8, 990);
     checkpoint(&storage, adding(9..60, 990));
     let reads = [8, 100].map(|missing| {
@@ -85,7 +85,7 @@ fn a_missing_record_costs_no_walk() {
 
 /// Older formats have multi-page rows. The page count needs 128 leaves before it samples one.
 #[test]
-fn a_copy_is_expected_to_save_space_only_for_a_row_of_several_pages() {
+fn only_multi_page_rows_count_as_reclaimable() {
     for (leaves, bytes, saved) in [(128, 3000, 0), (127, 4200, 0), (128, 4200, 1920)] {
         let (disk, storage) = filled(0, 0);
         let written = storage.writer().file.write(Durability::Checkpoint, |write_txn| {
@@ -101,7 +101,7 @@ fn a_copy_is_expected_to_save_space_only_for_a_row_of_several_pages() {
 }
 
 #[test]
-fn the_space_for_a_record_grows_with_the_byte_at_which_fewer_share_a_page() {
+fn record_bytes_steps_up_when_fewer_rows_fit_per_page() {
     let share = |rows| PAGE.div_ceil(rows) + PAGE.div_ceil(rows).div_ceil(32);
     // A part holds 4070 bytes of the record, and is charged its page plus a quarter.
     let part = PAGE + PAGE / 4;

@@ -38,7 +38,7 @@ pub(super) fn checked_through(file: &File, backend: Box<dyn StorageBackend>) -> 
 }
 
 #[test]
-fn each_page_is_verified_at_its_first_read_and_by_the_check() {
+fn every_page_is_verified_on_first_read_and_by_checker() {
     let (disk, _storage) = store();
     let file = disk.file();
     let pages = checked(&file);
@@ -55,7 +55,7 @@ fn each_page_is_verified_at_its_first_read_and_by_the_check() {
 }
 
 #[test]
-fn a_damaged_page_fails_the_open_or_a_scan_and_then_nothing_is_written() {
+fn corrupt_page_fails_open_or_scan_and_stops_writes() {
     let (intact, storage) = store();
     assert_eq!(storage.damage(), None);
     for block in pages_of(&intact.file(), true).into_keys() {
@@ -73,7 +73,7 @@ fn a_damaged_page_fails_the_open_or_a_scan_and_then_nothing_is_written() {
 }
 
 #[test]
-fn a_write_a_hole_or_a_cut_forgets_only_the_checksums_of_its_own_pages() {
+fn write_hole_or_truncation_invalidates_only_affected_checksums() {
     let (disk, _storage) = store();
     let all = pages_of(&disk.file(), true);
     let (&large, _) = all.iter().find(|(_, sum)| sum.bytes() == 4 * BLOCK).unwrap();
@@ -100,7 +100,7 @@ fn a_write_a_hole_or_a_cut_forgets_only_the_checksums_of_its_own_pages() {
 }
 
 #[test]
-fn the_check_reads_written_blocks_once_and_finds_each_change() {
+fn checker_reads_written_blocks_once_and_detects_corruption() {
     let file = File::from_bytes(vec![0; 8 * BLOCK]);
     let pages = checked(&file);
     pages.write(3 * PAGE, &[7; 2 * BLOCK]).unwrap();
@@ -113,7 +113,7 @@ fn the_check_reads_written_blocks_once_and_finds_each_change() {
 }
 
 #[test]
-fn the_checkpoint_and_an_older_reader_need_exactly_the_used_blocks() {
+fn used_blocks_covers_checkpoint_and_older_readers() {
     let (disk, storage) = store();
     let reader = storage.view();
     let user_pages = pages_of(&disk.file(), false);
@@ -143,7 +143,7 @@ fn the_checkpoint_and_an_older_reader_need_exactly_the_used_blocks() {
 }
 
 #[test]
-fn pages_that_are_written_behind_keep_their_place_and_are_complete_at_the_close() {
+fn write_behind_pages_are_flushed_at_their_offsets_on_close() {
     let file = File::from_bytes(vec![0; 4 * BLOCK]);
     let options = Options { write_behind: true, unsynced_bytes: BLOCK, ..Options::default() };
     let pages = ChecksummedBackend::new(
@@ -163,7 +163,7 @@ fn pages_that_are_written_behind_keep_their_place_and_are_complete_at_the_close(
 
 /// Only files over 4 GiB have several regions, so this test writes a header with small regions.
 #[test]
-fn a_page_in_a_later_region_is_found() {
+fn page_in_later_region_is_found() {
     let mut bytes = store().0.file().get().bytes.clone();
     let count = pages_of(&File::from_bytes(bytes.clone()), false).len();
     let root = [72, 200][usize::from(trees::commit_slot(&bytes).unwrap())];
@@ -181,7 +181,7 @@ fn a_page_in_a_later_region_is_found() {
 }
 
 #[test]
-fn the_checksums_take_little_more_memory_than_their_blocks_need() {
+fn checksum_table_overallocates_at_most_one_eighth() {
     let file = File::from_bytes(vec![0; 200 * BLOCK]);
     let sums = crate::BlockChecksums::default();
     let options = Options { checksums: Some(sums.clone()), ..Options::default() };
@@ -194,7 +194,7 @@ fn the_checksums_take_little_more_memory_than_their_blocks_need() {
 }
 
 #[test]
-fn a_reader_keeps_more_pages_than_one_list_of_redb_has() {
+fn used_blocks_covers_reader_pages_across_multiple_freed_page_lists() {
     let (disk, storage) = filled(410, 2100);
     let _reader = storage.view();
     let user_pages = pages_of(&disk.file(), false);
@@ -204,7 +204,7 @@ fn a_reader_keeps_more_pages_than_one_list_of_redb_has() {
 }
 
 #[test]
-fn a_table_whose_keys_and_values_have_fixed_widths_is_verified() {
+fn fixed_width_table_is_verified() {
     let (disk, storage) = filled(1, 1);
     let before = pages_of(&disk.file(), false).len();
     let written = storage.writer().file.write(crate::Durability::Checkpoint, |write_txn| {
@@ -216,7 +216,7 @@ fn a_table_whose_keys_and_values_have_fixed_widths_is_verified() {
 }
 
 #[test]
-fn no_block_is_free_in_a_file_with_an_unknown_header() {
+fn unknown_header_yields_no_free_blocks() {
     let bytes = store().0.file().get().bytes.clone();
     assert!(trees::used_blocks(&File::from_bytes(bytes.clone())).unwrap().is_some());
     let commit = [64, 192][usize::from(trees::commit_slot(&bytes).unwrap())];
@@ -228,7 +228,7 @@ fn no_block_is_free_in_a_file_with_an_unknown_header() {
 }
 
 #[test]
-fn no_block_is_free_in_a_file_with_a_table_that_may_keep_further_pages() {
+fn savepoint_or_multimap_table_yields_no_free_blocks() {
     for has_savepoint in [true, false] {
         let (disk, storage) = store();
         let written = storage.writer().file.write(crate::Durability::Checkpoint, |write_txn| {

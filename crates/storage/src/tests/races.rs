@@ -62,7 +62,7 @@ fn racing(file: &File, block: u64, changes: &str) -> Arc<ChecksummedBackend> {
 }
 
 #[test]
-fn the_check_reads_a_block_again_until_its_checksum_stays_the_same() {
+fn checker_rereads_block_until_checksum_is_stable() {
     for (is_flipped, changes, is_intact, reads) in [
         (false, "w", true, 2),
         (false, "www", true, 4),
@@ -86,7 +86,7 @@ fn the_check_reads_a_block_again_until_its_checksum_stays_the_same() {
 }
 
 #[test]
-fn an_old_page_that_is_written_during_its_check_is_not_damaged() {
+fn page_written_during_check_is_not_reported_corrupt() {
     let file = filled(1, 1).0.file();
     let block = *pages_of(&file, false).keys().next().unwrap();
     let pages = racing(&file, block, "-w");
@@ -95,7 +95,7 @@ fn an_old_page_that_is_written_during_its_check_is_not_damaged() {
 }
 
 #[test]
-fn a_read_that_a_write_overtakes_returns_the_new_block() {
+fn read_racing_with_write_returns_new_block() {
     let mut read = [0; BLOCK];
     racing(&File::from_bytes(vec![0; 8 * BLOCK]), 3, "w").read(3 * PAGE, &mut read).unwrap();
     assert_eq!(read, [1; BLOCK]);

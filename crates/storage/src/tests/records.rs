@@ -19,7 +19,7 @@ fn count_all(storage: &Storage) -> Option<usize> {
 }
 
 #[test]
-fn each_way_of_reading_skips_exactly_the_removed_records() {
+fn all_read_paths_skip_removed_records() {
     let (_, storage) = filled(10, 20);
     checkpoint(&storage, removing([2, 3, 9]));
     let mut positions = Vec::new();
@@ -33,14 +33,14 @@ fn each_way_of_reading_skips_exactly_the_removed_records() {
 }
 
 #[test]
-fn a_record_is_not_overwritten_after_a_restart() {
+fn overwriting_record_is_rejected_after_reopen() {
     let storage = filled(10, 20).0.open().unwrap();
     let refused = storage.commit(&adding(9..10, 1), Durability::Buffered);
     assert!(matches!(refused, Err(Error::OutOfOrder { .. })), "{refused:?}");
 }
 
 #[test]
-fn a_scan_without_checksums_of_pages_notices_a_leaf_in_the_place_of_another() {
+fn scan_detects_misplaced_leaf_without_page_checksums() {
     let (intact, _storage) = filled(20, 990);
     let file = intact.file();
     let leaf = |main| {
@@ -71,7 +71,7 @@ fn a_scan_without_checksums_of_pages_notices_a_leaf_in_the_place_of_another() {
 }
 
 #[test]
-fn near_records_are_read_by_one_walk_and_far_ones_by_look_ups() {
+fn visit_sorted_scans_nearby_records_and_looks_up_distant_ones() {
     let (disk, storage) = filled(40, 990);
     let mut records: Vec<_> =
         (0..40).map(|sub| (Revision { main: 40, sub }, record(990))).collect();
@@ -92,7 +92,7 @@ fn near_records_are_read_by_one_walk_and_far_ones_by_look_ups() {
 
 /// Four of these records fill a leaf.
 #[test]
-fn a_removal_packs_rows_only_if_that_writes_at_most_a_page_for_each_record() {
+fn removal_repacks_only_at_up_to_one_page_per_record() {
     for (removed, freed) in [
         (&[4, 6, 8, 10, 12, 14, 16, 19][..], 2),
         (&[4, 6, 8, 11, 36, 38, 40, 43], 2),
@@ -111,7 +111,7 @@ fn a_removal_packs_rows_only_if_that_writes_at_most_a_page_for_each_record() {
 }
 
 #[test]
-fn a_record_with_flags_of_a_later_format_is_refused() {
+fn record_with_unknown_flags_is_rejected() {
     let stored = [&codec::record_crc(at(1), &[8]).to_le_bytes()[..], &[8]].concat();
     let error = codec::decode_record(at(1), &stored, &mut Vec::new()).unwrap_err();
     assert_eq!(error.to_string(), "unknown flags of record 1.0");
@@ -119,7 +119,7 @@ fn a_record_with_flags_of_a_later_format_is_refused() {
 
 /// Files in older formats contain multi-page rows.
 #[test]
-fn a_row_of_several_pages_stays_between_removed_records() {
+fn multi_page_row_survives_removal_of_neighbours() {
     let (_, storage) = filled(9, 20);
     let mut row = Vec::new();
     codec::encode_record(&mut row, at(4), false, &record(6000).bytes);
@@ -134,13 +134,13 @@ fn a_row_of_several_pages_stays_between_removed_records() {
 }
 
 #[test]
-fn a_scan_of_all_that_is_cancelled_is_no_damage() {
+fn canceled_scan_all_is_not_an_error() {
     let mut part = |_, _: RawRecord<'_>| ControlFlow::Break(());
     filled(2, 1).1.view().scan_all(&mut [&mut part]).unwrap();
 }
 
 #[test]
-fn many_records_come_in_the_order_of_the_question_after_the_earlier_ones() {
+fn get_many_appends_results_in_request_order() {
     let (_, storage) = filled(1, 10);
     checkpoint(&storage, adding(1..2, 11));
     let mut found = vec![None];
@@ -149,7 +149,7 @@ fn many_records_come_in_the_order_of_the_question_after_the_earlier_ones() {
 }
 
 #[test]
-fn a_scan_makes_no_look_up_for_each_record() {
+fn scan_avoids_per_record_lookups() {
     let (disk, storage) = filled(100, 50);
     let mut count = 0;
     disk.file().get().reads = 0;
@@ -162,7 +162,7 @@ fn a_scan_makes_no_look_up_for_each_record() {
 }
 
 #[test]
-fn a_scan_that_counts_nothing_still_reports_a_damaged_record() {
+fn scan_from_reports_corrupt_record() {
     let (_, storage) = filled(3, 20);
     let written = storage.writer().file.write(Durability::Buffered, |write_txn| {
         write_txn.open_table(crate::file::RECORDS)?.insert(at(1), &[0; 25][..])?;
@@ -175,7 +175,7 @@ fn a_scan_that_counts_nothing_still_reports_a_damaged_record() {
 }
 
 #[test]
-fn a_thread_takes_over_the_records_of_a_slow_one() {
+fn parallel_scan_steals_work_from_slow_thread() {
     let (_, storage) = filled(0, 0);
     let records = (0..64).map(|nth| (at(3000 * nth), record(1))).collect();
     checkpoint(&storage, Commit { records, ..Commit::default() });
@@ -196,7 +196,7 @@ fn a_thread_takes_over_the_records_of_a_slow_one() {
 }
 
 #[test]
-fn a_record_is_packed_only_if_that_saves_an_eighth() {
+fn record_is_compressed_only_if_that_saves_one_eighth() {
     let is_packed = |noise| {
         let bytes = [&record(noise).bytes[..], &vec![0; 800 - noise]].concat();
         crate::compression::compress(&mut Vec::new(), &bytes)

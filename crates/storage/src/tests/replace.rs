@@ -34,7 +34,7 @@ fn names(directory: &TempDir) -> Vec<String> {
 }
 
 #[test]
-fn an_open_undoes_an_interrupted_replacement_but_not_a_running_one() {
+fn open_rolls_back_interrupted_replacement_but_not_running_one() {
     let directory = tempfile::tempdir().unwrap();
     let (storage, path) = store(&directory);
     interrupt(&path);
@@ -47,7 +47,7 @@ fn an_open_undoes_an_interrupted_replacement_but_not_a_running_one() {
 }
 
 #[test]
-fn the_old_file_of_a_finished_replacement_is_removed_and_never_used() {
+fn leftover_replaced_file_is_removed_and_never_opened() {
     let directory = tempfile::tempdir().unwrap();
     let (storage, path) = store(&directory);
     storage.defragment().unwrap();
@@ -63,7 +63,7 @@ fn the_old_file_of_a_finished_replacement_is_removed_and_never_used() {
 }
 
 #[test]
-fn a_replaced_file_stays_readable_while_its_replacement_is_opened() {
+fn replaced_file_stays_readable_after_replacement_is_opened() {
     let directory = tempfile::tempdir().unwrap();
     let (old, path) = store(&directory);
     let other = directory.path().join("other");
@@ -80,7 +80,7 @@ fn a_replaced_file_stays_readable_while_its_replacement_is_opened() {
 }
 
 #[test]
-fn a_new_store_does_not_replace_that_of_another_process() {
+fn new_store_does_not_overwrite_concurrently_created_store() {
     let directory = tempfile::tempdir().unwrap();
     let late = FileMedium::new(&directory.path().join("db"));
     assert!(late.open_main().unwrap().is_none());

@@ -13,7 +13,7 @@ fn lease(value: Option<&'static str>) -> Commit {
 
 /// A record has a 16-byte key, a 4-byte checksum and a flags byte. Each row also needs a 4-byte offset.
 #[test]
-fn a_removal_takes_away_exactly_the_bytes_and_parts_that_were_added() {
+fn removal_subtracts_exactly_the_added_bytes_and_parts() {
     let (_, storage) = filled(3, 75);
     let parts = || {
         storage.writer().file.db().begin_read().unwrap().open_table(PARTS).unwrap().len().unwrap()
@@ -38,7 +38,7 @@ fn a_removal_takes_away_exactly_the_bytes_and_parts_that_were_added() {
 }
 
 #[test]
-fn a_count_finds_the_pages_in_use_and_those_that_a_copy_would_save() {
+fn count_pages_reports_used_and_reclaimable_bytes() {
     let (_, storage) = filled(4 * 130, 990);
     assert_eq!(storage.uncounted_bytes(), 4 * 130 * 1015);
     // Removing in descending order prevents the leaves from being repacked.
@@ -56,7 +56,7 @@ fn a_count_finds_the_pages_in_use_and_those_that_a_copy_would_save() {
 }
 
 #[test]
-fn a_count_is_due_when_a_sixteenth_has_changed() {
+fn page_recount_is_due_after_one_sixteenth_changed() {
     let mut count = PageCount::new(PageUsage { bytes: 16 * MIB, reclaimable: 0 }, 10 * MIB);
     for (changed, overdue) in [(MIB, 0), (MIB + 1, MIB + 1)] {
         count.changed = changed;
@@ -66,7 +66,7 @@ fn a_count_is_due_when_a_sixteenth_has_changed() {
 }
 
 #[test]
-fn a_commit_is_refused_if_one_byte_of_its_margin_is_missing() {
+fn commit_is_rejected_one_byte_short_of_margin() {
     let (disk, storage) = filled(20, 990);
     let put = |main, margin| Commit { margin, reserved_bytes: 7, ..adding(main..main + 1, 990) };
     let record = PAGE / 4 + PAGE / 4 / 32;
@@ -88,7 +88,7 @@ fn a_commit_is_refused_if_one_byte_of_its_margin_is_missing() {
 }
 
 #[test]
-fn bytes_that_wait_in_memory_count_as_taken() {
+fn buffered_bytes_reduce_spare_bytes() {
     for (cache_bytes, write_behind, waiting) in
         [(1 << 20, false, 10 * record_bytes(990)), (8192, false, 4096), (0, true, 6000)]
     {
@@ -101,7 +101,7 @@ fn bytes_that_wait_in_memory_count_as_taken() {
 }
 
 #[test]
-fn half_of_the_margin_is_released_unless_another_program_has_filled_the_volume() {
+fn half_of_margin_is_released_unless_another_process_filled_volume() {
     let disk = Disk::default();
     let storage =
         disk.open_with(Options { survives_full_disk: true, ..Options::default() }).unwrap();

@@ -4,7 +4,7 @@ use super::disk::filled;
 use crate::trees;
 
 #[test]
-fn only_a_cold_open_prefetches_and_a_count_samples_ever_fewer_leaves() {
+fn only_cold_open_prefetches_and_count_samples_sublinearly() {
     const LEAVES: usize = 25_000;
     let (disk, storage) = filled(0, 0);
     let written = storage.writer().file.write(crate::Durability::Checkpoint, |write_txn| {

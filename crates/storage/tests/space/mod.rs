@@ -41,7 +41,7 @@ fn sizes_after_count(storage: &Storage) -> Sizes {
 }
 
 #[test]
-fn large_records_get_the_space_of_single_free_pages_and_are_then_refused() {
+fn large_records_reuse_scattered_free_pages_until_disk_is_full() {
     let (_, storage) = open_on_volume();
     let records = noise([3900; 1300].into_iter().chain([20_000; 300]));
     let (small, large) = records.split_at(1300);
@@ -54,7 +54,7 @@ fn large_records_get_the_space_of_single_free_pages_and_are_then_refused() {
 }
 
 #[test]
-fn without_holes_a_full_store_frees_itself_and_uses_its_free_pages_again() {
+fn full_store_reuses_free_pages_without_hole_punching() {
     // Each case gives the new records' length, the run length of the removed old records, and how many new records must
     // fit.
     for (length, run, min) in [(3900, 1, 500), (20_000, 650, 100), (20_000, 1, 0)] {
@@ -76,7 +76,7 @@ fn without_holes_a_full_store_frees_itself_and_uses_its_free_pages_again() {
 }
 
 #[test]
-fn free_pages_stay_in_the_file_while_another_program_takes_all_free_space() {
+fn free_pages_are_kept_while_another_process_fills_disk() {
     let (disk, storage) = open_on_volume();
     let records = noise(std::iter::repeat_n(3900, 1300));
     let (old, new) = records.split_at(1000);
@@ -96,7 +96,7 @@ fn free_pages_stay_in_the_file_while_another_program_takes_all_free_space() {
 
 /// Holes are punched after each step, even while commits are buffered, writes are waiting for space, or views are open.
 #[test]
-fn neither_holes_nor_writes_without_space_cost_a_checkpoint_or_a_reader_any_row() {
+fn hole_punching_and_full_disk_lose_no_checkpointed_or_visible_rows() {
     let mut backlogs = 0;
     for seed in 0..6 {
         eprintln!("seed {seed}");
@@ -148,7 +148,7 @@ fn neither_holes_nor_writes_without_space_cost_a_checkpoint_or_a_reader_any_row(
 }
 
 #[test]
-fn the_bytes_in_use_are_right_within_a_tenth_while_records_change_their_size() {
+fn live_bytes_stays_within_ten_percent_as_record_sizes_change() {
     for lengths in [[2050, 1980], [1980, 2050]] {
         let records = noise(lengths.into_iter().flat_map(|length| [length; 2000]));
         let (old, new) = records.split_at(2000);
@@ -174,7 +174,7 @@ fn the_bytes_in_use_are_right_within_a_tenth_while_records_change_their_size() {
 }
 
 #[test]
-fn the_size_of_a_copy_is_known_before_it_is_made() {
+fn copy_bytes_predicts_size_after_defrag() {
     // The first case has pages that defragmentation cannot pack more densely. The second has pages that individual
     // removals have left half empty.
     for (length, removals) in [(2200, 0), (1900, 40)] {
@@ -191,7 +191,7 @@ fn the_size_of_a_copy_is_known_before_it_is_made() {
 }
 
 #[test]
-fn a_failed_rename_or_question_for_space_costs_only_the_copy() {
+fn failed_rename_or_space_query_aborts_only_the_defrag() {
     let directory = tempfile::tempdir().unwrap();
     let [original, renamed] = ["here", "away"].map(|name| directory.path().join(name));
     std::fs::create_dir(&original).unwrap();
@@ -210,7 +210,7 @@ fn a_failed_rename_or_question_for_space_costs_only_the_copy() {
 }
 
 #[test]
-fn a_read_error_at_any_point_of_an_open_is_damage() {
+fn read_error_during_open_is_reported_as_damage() {
     let (medium, storage) = store_with(&noise(std::iter::repeat_n(1000, 20)));
     drop(storage);
     for readable in (0..).step_by(2048) {

@@ -5,7 +5,7 @@ use time::{Duration, OffsetDateTime};
 use super::{CertificateDirectory, authority, params_with, root};
 
 #[test]
-fn a_chain_expires_with_its_first_certificate_and_a_renewed_one_counts_at_once() {
+fn chain_expiry_is_the_earliest_expiry_and_follows_renewals() {
     let certificates = CertificateDirectory::new();
     let now = OffsetDateTime::now_utc();
     let valid_for = |days, mut params: rcgen::CertificateParams| {
@@ -36,7 +36,7 @@ fn valid_between(
 }
 
 #[test]
-fn an_expired_ca_is_named_as_the_cause_and_one_that_was_extended_is_not_reported() {
+fn expired_ca_is_reported_until_it_is_extended() {
     let directory = CertificateDirectory::new();
     let ca = root(valid_between(-900, -1, authority("old")));
     directory.write("ca.pem", &ca.pem);
@@ -57,7 +57,7 @@ fn an_expired_ca_is_named_as_the_cause_and_one_that_was_extended_is_not_reported
 }
 
 #[test]
-fn callers_are_named_until_they_renew_and_their_names_are_few_and_plain() {
+fn expiring_clients_are_listed_until_renewed_with_bounded_sanitized_names() {
     let directory = CertificateDirectory::new();
     let server = directory.server();
     let reported_name = |name: &str, from, to| {
@@ -77,7 +77,7 @@ fn callers_are_named_until_they_renew_and_their_names_are_few_and_plain() {
 }
 
 #[test]
-fn a_renewal_at_one_address_does_not_hide_a_connected_caller_of_the_same_name() {
+fn renewal_at_one_address_does_not_hide_another_client_with_the_same_name() {
     let directory = CertificateDirectory::new();
     let server = directory.server();
     let connect = |host: u8, hours| {
@@ -93,7 +93,7 @@ fn a_renewal_at_one_address_does_not_hide_a_connected_caller_of_the_same_name() 
 }
 
 #[test]
-fn a_certificate_without_a_common_name_is_named_by_its_unit() {
+fn certificate_without_a_common_name_is_named_by_its_ou() {
     let without_common_name = root(params_with("", |params| {
         params.subject_alt_names.clear();
         params.distinguished_name.push(rcgen::DnType::OrganizationalUnitName, "web");

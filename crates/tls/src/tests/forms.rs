@@ -22,7 +22,7 @@ fn with_critical(id: u64, content: &[u8], mut params: CertificateParams) -> Cert
 }
 
 #[test]
-fn critical_policies_are_accepted_with_the_right_signature_if_their_constraints_hold() {
+fn critical_policies_are_accepted_if_signature_and_constraints_are_valid() {
     let policies = |params| with_critical(32, &[0x30, 7, 0x30, 5, 6, 3, 42, 3, 4], params);
     let directory = CertificateDirectory::new();
     let ca = root(policies(authority("ca")));
@@ -41,7 +41,7 @@ fn critical_policies_are_accepted_with_the_right_signature_if_their_constraints_
 }
 
 #[test]
-fn a_server_needs_the_name_in_the_url_and_a_usage_for_servers() {
+fn server_certificate_needs_the_url_host_and_server_auth_usage() {
     let directory = CertificateDirectory::new();
     let wildcard =
         directory.client_ca.issue(CertificateParams::new(["*.etcd".to_owned()]).unwrap());
@@ -59,7 +59,7 @@ fn a_server_needs_the_name_in_the_url_and_a_usage_for_servers() {
 }
 
 #[test]
-fn a_server_is_refused_if_its_root_has_an_unknown_critical_extension() {
+fn server_is_rejected_if_its_root_has_an_unknown_critical_extension() {
     let directory = CertificateDirectory::new();
     let unusual_ca = root(with_critical(99, &[5, 0], authority("odd")));
     directory.write("ca.pem", format!("{}{}", directory.client_ca.pem, unusual_ca.pem));

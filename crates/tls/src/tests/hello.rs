@@ -7,7 +7,7 @@ use super::*;
 use crate::Hello;
 
 #[test]
-fn a_handshake_goes_on_when_rustls_has_not_seen_the_name_of_the_server() {
+fn handshake_succeeds_with_the_sni_hidden_from_rustls() {
     let certificates = CertificateDirectory::new();
     let server = certificates.server();
     let alice = certificates.client_ca.issue(params("alice"));
@@ -47,7 +47,7 @@ fn with_server_names(content: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn only_a_list_of_exactly_one_name_is_hidden() {
+fn sni_is_hidden_only_if_it_has_exactly_one_name() {
     let hidden = |content| Some(Hello::read(&with_server_names(content))?.server_name().to_owned());
     assert_eq!(hidden(b"\0\x05\0\0\x02a-").as_deref(), Some("a-"));
     assert_eq!(hidden(b"\0\x08\0\0\x01a\0\0\x01b"), None, "two names");

@@ -208,7 +208,7 @@ fn params_with(name: &str, change: impl FnOnce(&mut CertificateParams)) -> Certi
 }
 
 #[test]
-fn a_client_shows_a_certificate_of_the_ca_or_is_refused() {
+fn client_needs_a_certificate_from_the_trusted_ca() {
     let certificates = CertificateDirectory::new();
     let server = certificates.server();
     let alice = certificates.client_ca.issue(params("alice"));
@@ -220,7 +220,7 @@ fn a_client_shows_a_certificate_of_the_ca_or_is_refused() {
 }
 
 #[test]
-fn without_a_ca_nobody_is_asked() {
+fn no_client_certificate_is_required_without_a_ca() {
     let certificates = CertificateDirectory::new();
     let info = TlsInfo { trusted_ca_file: None, client_cert_auth: false, ..certificates.info() };
     let connection = certificates.connect(&Server::new(info).unwrap(), &[]).unwrap();
@@ -228,7 +228,7 @@ fn without_a_ca_nobody_is_asked() {
 }
 
 #[test]
-fn certificates_asked_for_without_a_ca_are_all_refused() {
+fn client_cert_auth_without_a_ca_rejects_all_clients() {
     let certificates = CertificateDirectory::new();
     let info = TlsInfo { trusted_ca_file: None, ..certificates.info() };
     let alice = certificates.client_ca.issue(params("alice"));
@@ -236,7 +236,7 @@ fn certificates_asked_for_without_a_ca_are_all_refused() {
 }
 
 #[test]
-fn an_extended_key_usage_must_be_for_clients_or_for_anything() {
+fn extended_key_usage_must_allow_client_auth() {
     let certificates = CertificateDirectory::new();
     let accepts = |usages: &[Eku]| {
         certificates
@@ -251,7 +251,7 @@ fn an_extended_key_usage_must_be_for_clients_or_for_anything() {
 }
 
 #[test]
-fn a_certificate_counts_within_its_time_only() {
+fn certificate_is_accepted_only_within_its_validity_period() {
     let certificates = CertificateDirectory::new();
     let now = OffsetDateTime::now_utc();
     let accepts = |from, to| {
@@ -266,7 +266,7 @@ fn a_certificate_counts_within_its_time_only() {
 }
 
 #[test]
-fn an_intermediate_must_be_sent_and_be_allowed_to_sign() {
+fn intermediate_must_be_sent_and_allowed_to_sign() {
     let certificates = CertificateDirectory::new();
     let server = certificates.server();
     let middle = certificates.client_ca.issue(authority("middle"));
@@ -286,7 +286,7 @@ fn an_intermediate_must_be_sent_and_be_allowed_to_sign() {
 }
 
 #[test]
-fn a_root_counts_as_long_as_it_is_valid_and_may_sign() {
+fn root_must_be_valid_and_allowed_to_sign() {
     let certificates = CertificateDirectory::new();
     let accepts_under = |change: fn(&mut CertificateParams)| {
         let mut params = authority("root");
@@ -306,7 +306,7 @@ fn a_root_counts_as_long_as_it_is_valid_and_may_sign() {
 }
 
 #[test]
-fn a_root_says_how_many_issuers_may_stand_below_it() {
+fn root_path_length_constraint_is_enforced() {
     let certificates = CertificateDirectory::new();
     let server = |roots: &[&Issued]| {
         certificates
@@ -347,7 +347,7 @@ fn a_root_says_how_many_issuers_may_stand_below_it() {
 }
 
 #[test]
-fn a_certificate_in_the_ca_file_itself_is_trusted() {
+fn certificate_listed_in_the_ca_file_is_trusted() {
     let certificates = CertificateDirectory::new();
     let accepts = |params: CertificateParams| {
         let self_signed = root(params);
@@ -366,7 +366,7 @@ fn a_certificate_in_the_ca_file_itself_is_trusted() {
 }
 
 #[test]
-fn only_allowed_names_come_in() {
+fn allowed_cn_and_hostname_restrict_clients() {
     let certificates = CertificateDirectory::new();
     let alice = certificates.client_ca.issue(params("alice"));
     let bob = certificates.client_ca.issue(params("bob"));
@@ -386,7 +386,7 @@ fn only_allowed_names_come_in() {
 }
 
 #[test]
-fn a_server_is_held_to_the_allowed_names_too() {
+fn allowed_cn_also_restricts_servers() {
     let certificates = CertificateDirectory::new();
     let info = TlsInfo { trusted_ca_file: None, client_cert_auth: false, ..certificates.info() };
     let server = Server::new(info).unwrap();
@@ -402,7 +402,7 @@ fn a_server_is_held_to_the_allowed_names_too() {
 }
 
 #[test]
-fn members_agree_on_the_post_quantum_key_exchange_unless_tls_1_2_is_the_limit() {
+fn post_quantum_key_exchange_is_used_unless_limited_to_tls_1_2() {
     let directory = CertificateDirectory::new();
     let server = TlsInfo { trusted_ca_file: None, client_cert_auth: false, ..directory.info() };
     let server = Server::new(server).unwrap();
@@ -420,7 +420,7 @@ fn members_agree_on_the_post_quantum_key_exchange_unless_tls_1_2_is_the_limit() 
 }
 
 #[test]
-fn a_revoked_serial_is_refused_as_soon_as_the_list_says_so() {
+fn revoked_serial_is_rejected_as_soon_as_the_crl_changes() {
     let certificates = CertificateDirectory::new();
     let numbered = |serial: u64| {
         let number = SerialNumber::from(serial);
@@ -450,7 +450,7 @@ fn a_revoked_serial_is_refused_as_soon_as_the_list_says_so() {
 }
 
 #[test]
-fn certificate_and_ca_are_picked_up_while_a_broken_file_is_not() {
+fn certificate_and_ca_are_reloaded_and_broken_files_are_ignored() {
     let certificates = CertificateDirectory::new();
     let server = certificates.server();
     let client = certificates.client_ca.issue(params("a"));
@@ -468,7 +468,7 @@ fn certificate_and_ca_are_picked_up_while_a_broken_file_is_not() {
 }
 
 #[test]
-fn what_does_not_fit_together_is_told_in_the_words_of_etcd() {
+fn inconsistent_tls_settings_are_rejected_with_etcd_messages() {
     let certificates = CertificateDirectory::new();
     let refused = |info: TlsInfo| Server::new(info).unwrap_err().to_string();
     let cert = certificates.path("cert.pem");
@@ -495,7 +495,7 @@ fn what_does_not_fit_together_is_told_in_the_words_of_etcd() {
 }
 
 #[test]
-fn no_error_tells_what_is_in_a_key() {
+fn errors_do_not_leak_key_contents() {
     let certificates = CertificateDirectory::new();
     let secret = "-----BEGIN PRIVATE KEY-----\nc2VjcmV0\n-----END PRIVATE KEY-----\n";
     certificates.write("key.pem", secret);
@@ -504,7 +504,7 @@ fn no_error_tells_what_is_in_a_key() {
 }
 
 #[test]
-fn a_generated_certificate_serves_and_is_used_again() {
+fn self_signed_certificate_is_generated_once_and_reused() {
     let directory = tempfile::tempdir().unwrap();
     let cert_dir = directory.path().join("fixtures").join("client");
     let hosts = ["localhost".to_owned(), "127.0.0.1".to_owned(), String::new()];
@@ -525,7 +525,7 @@ fn a_generated_certificate_serves_and_is_used_again() {
 }
 
 #[test]
-fn an_expired_generated_certificate_is_made_again() {
+fn expired_self_signed_certificate_is_regenerated() {
     let directory = tempfile::tempdir().unwrap();
     let old = root(params_with("old", |params| {
         params.not_before = OffsetDateTime::now_utc() - Duration::days(9);

@@ -33,7 +33,7 @@ fn expired(mut params: CertificateParams) -> CertificateParams {
 }
 
 #[test]
-fn a_certificate_that_cannot_work_does_not_replace_a_working_one() {
+fn unusable_certificate_does_not_replace_a_working_one() {
     let directory = CertificateDirectory::new();
     let member = Member::new(&directory, params("m"));
     let ca = &directory.client_ca;
@@ -64,7 +64,7 @@ fn a_certificate_that_cannot_work_does_not_replace_a_working_one() {
 }
 
 #[test]
-fn a_fault_does_not_count_if_the_certificate_in_use_has_it_too_or_has_expired() {
+fn faulty_renewal_is_accepted_if_the_current_certificate_is_no_better() {
     let nameless = || params_with("m", |params| params.subject_alt_names.clear());
     for old in [nameless(), expired(params("m"))] {
         let directory = CertificateDirectory::new();
@@ -75,7 +75,7 @@ fn a_fault_does_not_count_if_the_certificate_in_use_has_it_too_or_has_expired() 
 }
 
 #[test]
-fn a_ca_file_that_cannot_work_is_refused_but_a_removal_takes_effect() {
+fn unusable_ca_file_is_rejected_but_ca_removal_takes_effect() {
     let directory = CertificateDirectory::new();
     let member = Member::new(&directory, params("m"));
     let ca_pem = &directory.client_ca.pem;
@@ -98,7 +98,7 @@ fn a_ca_file_that_cannot_work_is_refused_but_a_removal_takes_effect() {
 }
 
 #[test]
-fn a_ca_and_its_certificate_may_arrive_in_any_order() {
+fn new_ca_and_certificate_may_be_written_in_any_order() {
     for order in [[true, false], [false, true]] {
         let directory = CertificateDirectory::new();
         let ca = root(authority("new"));
@@ -117,7 +117,7 @@ fn a_ca_and_its_certificate_may_arrive_in_any_order() {
 }
 
 #[test]
-fn a_removal_takes_effect_even_if_the_same_change_adds_a_ca() {
+fn ca_removal_takes_effect_even_if_another_ca_is_added() {
     let directory = CertificateDirectory::new();
     let member = Member::new(&directory, params("m"));
     let kept = root(authority("kept")).pem;
@@ -128,7 +128,7 @@ fn a_removal_takes_effect_even_if_the_same_change_adds_a_ca() {
 }
 
 #[test]
-fn a_new_ca_waits_until_its_certificate_can_be_used() {
+fn new_ca_is_deferred_until_its_certificate_is_usable() {
     let directory = CertificateDirectory::new();
     let ca = root(authority("new"));
     let member = Member::new(&directory, params("m"));
@@ -142,7 +142,7 @@ fn a_new_ca_waits_until_its_certificate_can_be_used() {
 }
 
 #[test]
-fn a_renewal_for_clients_must_keep_its_intermediate_ca_but_not_its_root() {
+fn renewed_server_certificate_needs_its_intermediate_but_not_its_root() {
     let directory = CertificateDirectory::new();
     let server = directory.server();
     let ca = &directory.server_ca;
@@ -163,7 +163,7 @@ fn a_renewal_for_clients_must_keep_its_intermediate_ca_but_not_its_root() {
 }
 
 #[test]
-fn handshakes_and_reports_go_on_while_a_file_hangs() {
+fn handshakes_and_reports_continue_while_a_file_read_hangs() {
     let directory = CertificateDirectory::new();
     let member = Member::new(&directory, params("m"));
     // Opening a pipe without a writer blocks, as opening a file on a hung mount does.

@@ -61,7 +61,7 @@ fn connect_with_chain(
 }
 
 #[test]
-fn a_certificate_of_version_1_is_taken_from_its_holder() {
+fn v1_certificate_is_accepted_only_with_its_private_key() {
     let certificates = CertificateDirectory::new();
     let alice = certificates.client_ca.issue(params("alice"));
     let older = version1(&alice, &certificates.client_ca.key);
@@ -81,7 +81,7 @@ fn a_certificate_of_version_1_is_taken_from_its_holder() {
 }
 
 #[test]
-fn a_certificate_of_version_1_is_judged_as_any_other() {
+fn v1_certificate_signature_and_expiry_are_verified() {
     let certificates = CertificateDirectory::new();
     let accepts = |chain: &[CertificateDer<'static>], key: &Issued| {
         connect_with_chain(&certificates, chain, key, &TLS13).is_ok()
@@ -105,7 +105,7 @@ fn a_certificate_of_version_1_is_judged_as_any_other() {
 }
 
 #[test]
-fn nobody_signs_with_a_certificate_of_version_1_but_a_root() {
+fn v1_certificate_is_rejected_as_an_intermediate() {
     let certificates = CertificateDirectory::new();
     let accepts = |chain: &[CertificateDer<'static>], key: &Issued| {
         connect_with_chain(&certificates, chain, key, &TLS13).is_ok()

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn ml_dsa_keys_and_compressed_points_get_the_algorithms_of_rustls() {
+    fn ml_dsa_keys_and_compressed_points_map_to_rustls_algorithms() {
         for algorithm in [alg_id::ML_DSA_44, alg_id::ML_DSA_65, alg_id::ML_DSA_87] {
             let encoded = key_info(&algorithm, &[1]);
             assert_eq!(PublicKey::parse(&encoded).unwrap().algorithm, Ok(algorithm));

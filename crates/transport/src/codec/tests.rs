@@ -37,13 +37,13 @@ fn append(index: u64, entries: u64) -> Message {
 }
 
 #[test]
-fn a_link_heartbeat_is_one_byte_or_an_empty_heartbeat() {
+fn link_heartbeat_encodes_as_one_byte_or_an_empty_heartbeat_message() {
     assert_eq!(encoded(StreamType::MsgApp, &[link_heartbeat()]), [0]);
     assert_eq!(encoded(StreamType::Message, &[link_heartbeat()]), [0, 0, 0, 0, 0, 0, 0, 2, 8, 8]);
 }
 
 #[test]
-fn an_append_that_follows_says_only_what_is_new() {
+fn consecutive_append_uses_the_compact_encoding() {
     let messages = [append(4, 1), append(5, 2), append(7, 0), link_heartbeat(), append(9, 1)];
     let mut expected = Vec::new();
     let whole = |message: &Message, to: &mut Vec<u8>| {
@@ -69,7 +69,7 @@ fn an_append_that_follows_says_only_what_is_new() {
 }
 
 #[test]
-fn a_new_leaders_append_is_sent_as_a_whole() {
+fn append_in_a_new_term_uses_the_full_encoding() {
     let newer = Message { term: Some(3), ..append(5, 0) };
     let bytes = encoded(StreamType::MsgApp, &[append(4, 1), newer.clone()]);
     let first = encoded(StreamType::MsgApp, &[append(4, 1)]).len();
@@ -78,7 +78,7 @@ fn a_new_leaders_append_is_sent_as_a_whole() {
 }
 
 #[test]
-fn what_claims_too_much_is_refused_before_it_comes() {
+fn oversized_length_prefix_is_rejected_before_reading_the_body() {
     let too_long = (MESSAGE_BYTES_MAX + 1).to_be_bytes();
     let refused = |kind, bytes: &[u8]| decoded(Decoder::new(kind, 2, 1), bytes).unwrap_err();
     assert!(matches!(refused(StreamType::Message, &too_long), DecodeError::TooLarge));
@@ -94,7 +94,7 @@ fn what_claims_too_much_is_refused_before_it_comes() {
 }
 
 #[test]
-fn messages_inside_messages_and_too_many_entries_are_refused() {
+fn nested_messages_and_too_many_entries_are_rejected() {
     let nested = Message { responses: vec![link_heartbeat()], ..append(1, 0) };
     assert!(matches!(parse_message(nested.encode_to_vec().into()), Err(DecodeError::Local)));
     let many = usize::try_from(ENTRIES_MAX).unwrap();
@@ -104,7 +104,7 @@ fn messages_inside_messages_and_too_many_entries_are_refused() {
 }
 
 #[test]
-fn an_append_beyond_the_last_index_is_refused() {
+fn append_that_overflows_the_index_is_rejected() {
     let mut bytes =
         encoded(StreamType::MsgApp, &[Message { index: Some(u64::MAX), ..append(0, 0) }]);
     bytes.push(1);
@@ -129,7 +129,7 @@ fn recorded_streams() -> Vec<(String, Vec<u8>)> {
 }
 
 #[test]
-fn streams_of_etcd_decode_and_encode_to_the_same_bytes() {
+fn recorded_etcd_streams_round_trip_byte_for_byte() {
     let mut appends = 0;
     let mut kinds = std::collections::BTreeSet::new();
     for (name, bytes) in recorded_streams() {

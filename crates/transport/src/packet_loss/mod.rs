@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_count_that_falls_or_wraps_adds_only_its_growth() {
+    fn falling_or_wrapping_counter_adds_only_its_increase() {
         let mut counted = u32::MAX - 3;
         let counts = [u32::MAX, 1, 0, 1, 3];
         assert_eq!(counts.map(|count| advance(&mut counted, count)), [3, 2, 0, 0, 2]);

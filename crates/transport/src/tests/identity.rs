@@ -17,7 +17,7 @@ async fn ask(from: &Member, url: &str, to: Recipient) -> Result<Response<Bytes>,
 }
 
 #[tokio::test]
-async fn a_request_goes_where_the_stream_of_its_recipient_is_open() {
+async fn request_is_routed_to_the_address_of_the_open_stream() {
     let [one, mut two] = cluster().await;
     let neighbour = Member::start(9).await;
     while one.transport.local.config.dialer.routes.get(2).is_none() {
@@ -28,7 +28,7 @@ async fn a_request_goes_where_the_stream_of_its_recipient_is_open() {
 }
 
 #[tokio::test]
-async fn without_a_stream_only_a_sender_that_starts_believes_a_nameless_response() {
+async fn unidentified_response_without_a_stream_is_rejected_if_proof_is_required() {
     let one = Member::start(1).await;
     let neighbour = Member::start(9).await;
     ask(&one, &neighbour.url(), Recipient { needs_proof: false, ..recipient(2) }).await.unwrap();
@@ -37,7 +37,7 @@ async fn without_a_stream_only_a_sender_that_starts_believes_a_nameless_response
 }
 
 #[tokio::test]
-async fn a_member_serves_only_requests_that_name_it_or_nobody() {
+async fn request_addressed_to_another_member_or_cluster_is_rejected() {
     let member = Member::start(2).await;
     assert_eq!(member.transport.check_recipient(&HeaderMap::new()).unwrap(), None);
     for (cluster_id, member_id, is_served) in
@@ -58,7 +58,7 @@ async fn a_member_serves_only_requests_that_name_it_or_nobody() {
 }
 
 #[test]
-fn a_stream_does_not_outweigh_a_response_that_names_somebody_else() {
+fn response_with_a_wrong_id_is_rejected_despite_an_open_stream() {
     for (name, value) in
         [(RESPONDER, header_value(CLUSTER, 3)), (wire::CLUSTER_ID, crate::local::hex(CLUSTER + 1))]
     {

@@ -40,7 +40,7 @@ async fn http_request(
 }
 
 #[tokio::test]
-async fn requests_are_checked_in_etcds_order() {
+async fn requests_are_validated_in_the_same_order_as_in_etcd() {
     let one = Member::start(1).await;
     let without = |name: &str| -> Vec<_> {
         headers().into_iter().filter(|(other, _)| *other != name).collect()
@@ -87,7 +87,7 @@ async fn requests_are_checked_in_etcds_order() {
 }
 
 #[tokio::test]
-async fn a_stream_for_another_member_and_one_from_a_removed_member_are_refused() {
+async fn stream_for_another_member_or_from_a_removed_member_is_rejected() {
     let one = Member::start(1).await;
     let two = Member::start(2).await;
     one.add(&two);
@@ -103,7 +103,7 @@ async fn a_stream_for_another_member_and_one_from_a_removed_member_are_refused()
 }
 
 #[tokio::test]
-async fn what_a_post_brings_is_taken_or_refused_as_raft_says() {
+async fn posted_message_status_reflects_the_raft_result() {
     let mut one = Member::start(1).await;
     let vote = message(MessageType::MsgVote, 2, 1);
     let (status, _, body) =
@@ -126,7 +126,7 @@ async fn what_a_post_brings_is_taken_or_refused_as_raft_says() {
 }
 
 #[tokio::test]
-async fn what_is_no_snapshot_is_refused() {
+async fn invalid_snapshot_request_is_rejected() {
     let one = Member::start(1).await;
     let sized = |message: &etched_proto::raftpb::Message| {
         [&(message.encoded_len() as u64).to_be_bytes()[..], &message.encode_to_vec()].concat()
@@ -151,7 +151,7 @@ async fn what_is_no_snapshot_is_refused() {
 }
 
 #[tokio::test]
-async fn a_member_is_asked_for_other_things_by_one_request() {
+async fn one_off_request_returns_the_response_or_times_out() {
     let one = Member::start(1).await;
     let dialer = Dialer::new(Duration::from_secs(10), None);
     let http_request = |url: String, path: &'static str, timeout| {
@@ -173,7 +173,7 @@ async fn a_member_is_asked_for_other_things_by_one_request() {
 }
 
 #[tokio::test]
-async fn connections_come_from_the_address_that_was_chosen() {
+async fn connections_use_the_configured_local_address() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let http_request = async |local: &str| {
@@ -190,7 +190,7 @@ async fn connections_come_from_the_address_that_was_chosen() {
 }
 
 #[tokio::test]
-async fn questions_that_may_arrive_twice_share_a_connection_while_it_lasts() {
+async fn idempotent_requests_reuse_a_connection() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let dialer = Dialer::new(Duration::from_secs(10), None);
@@ -227,7 +227,7 @@ async fn questions_that_may_arrive_twice_share_a_connection_while_it_lasts() {
 }
 
 #[tokio::test]
-async fn probes_are_answered() {
+async fn probing_endpoint_returns_ok_and_the_time() {
     let one = Member::start(1).await;
     let (status, head, body) = http_request(&one, "GET", "/raft/probing", &[], b"").await;
     assert_eq!((status, head.contains("text/plain; charset=utf-8")), (200, true));
@@ -235,7 +235,7 @@ async fn probes_are_answered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_member_hears_that_it_is_one() {
+async fn removed_member_is_notified_of_its_removal() {
     let [one, mut two] = cluster().await;
     one.raft.removed.lock().insert(2);
     one.transport.remove_peer(2);
@@ -243,7 +243,7 @@ async fn a_removed_member_hears_that_it_is_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_of_two_clusters_do_not_talk() {
+async fn requests_between_different_clusters_are_rejected() {
     let mut one = Member::start(1).await;
     let mut two = Member::start_with(2, |config| config.cluster_id = CLUSTER + 1).await;
     one.add(&two);
@@ -255,7 +255,7 @@ async fn members_of_two_clusters_do_not_talk() {
 }
 
 #[test]
-fn the_path_says_whether_a_request_is_the_transports() {
+fn transport_serves_only_raft_paths() {
     for (path, is_served) in [
         ("/raft", true),
         ("/raft/", true),
@@ -268,7 +268,7 @@ fn the_path_says_whether_a_request_is_the_transports() {
 }
 
 #[tokio::test]
-async fn addresses_that_are_none_are_refused() {
+async fn invalid_remote_urls_are_rejected() {
     let one = Member::start(1).await;
     for urls in [&[][..], &["127.0.0.1:1"], &["http://a"]] {
         assert!(matches!(one.transport.add_remote(2, urls), Err(Error::Url(_))));
@@ -276,7 +276,7 @@ async fn addresses_that_are_none_are_refused() {
 }
 
 #[tokio::test]
-async fn only_a_sender_that_may_join_is_remembered() {
+async fn unknown_sender_is_added_as_a_remote_unless_removed() {
     let one = Member::start(1).await;
     let mut with_peer_urls = headers();
     with_peer_urls.push(("X-PeerURLs", "http://127.0.0.1:1".to_owned()));
@@ -292,7 +292,7 @@ async fn only_a_sender_that_may_join_is_remembered() {
 }
 
 #[tokio::test]
-async fn of_too_many_that_may_join_the_first_is_forgotten() {
+async fn oldest_remote_is_evicted_at_the_limit() {
     let one = Member::start(1).await;
     for id in 2..=66 {
         one.transport.add_remote(id, &["http://127.0.0.1:1"]).unwrap();

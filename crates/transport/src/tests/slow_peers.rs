@@ -30,7 +30,7 @@ async fn read_until(stream: &mut TcpStream, end: &[u8]) -> Option<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn an_answer_that_keeps_coming_may_take_longer_than_its_request_may_wait() {
+async fn large_response_in_progress_may_exceed_the_request_timeout() {
     let (listener, url) = listener().await;
     let timeout = Duration::from_secs(3);
     let payload = vec![7; 6 << 20];
@@ -50,7 +50,7 @@ async fn an_answer_that_keeps_coming_may_take_longer_than_its_request_may_wait()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_to_a_peer_without_streams_share_connections() {
+async fn messages_to_a_peer_without_streams_reuse_connections() {
     let (listener, url) = listener().await;
     let one = Member::start(1).await;
     one.transport.add_remote(2, &[url]).unwrap();

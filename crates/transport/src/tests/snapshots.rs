@@ -34,7 +34,7 @@ fn sum(pieces: u64) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_database_of_fifty_megabytes_arrives_whole() {
+async fn fifty_megabyte_snapshot_arrives_intact() {
     let [mut one, mut two] = cluster().await;
     let (database, produced) = source(800);
     let bytes = database.size.unwrap();
@@ -52,7 +52,7 @@ async fn a_database_of_fifty_megabytes_arrives_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rows_go_to_who_says_that_it_takes_them_and_come_without_a_size() {
+async fn row_snapshot_is_sent_without_a_size_to_a_peer_that_supports_it() {
     let [mut one, mut two] = cluster().await;
     assert!(!one.transport.accepts_rows(7), "nobody");
     // The peer announces row support when it opens its streams.
@@ -82,7 +82,7 @@ async fn rows_go_to_who_says_that_it_takes_them_and_come_without_a_size() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_member_says_that_it_takes_rows_before_it_has_streams() {
+async fn new_member_announces_row_support_before_it_has_streams() {
     let mut leader = Member::start(1).await;
     let new = Member::start(2).await;
     leader.add(&new);
@@ -94,7 +94,7 @@ async fn a_new_member_says_that_it_takes_rows_before_it_has_streams() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_receiver_does_not_take_is_not_made() {
+async fn stalled_receiver_applies_backpressure_to_the_snapshot_source() {
     let mut one = Member::start(1).await;
     let unresponsive = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     one.transport.add_peer(2, &[format!("http://{}", unresponsive.local_addr().unwrap())]);
@@ -128,7 +128,7 @@ async fn what_the_receiver_does_not_take_is_not_made() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_database_that_ends_early_is_not_taken_for_whole() {
+async fn snapshot_with_a_size_mismatch_is_reported_incomplete() {
     let [mut one, mut two] = cluster().await;
     for size_error in [-1_i64, 1] {
         let (mut database, _) = source(10);
@@ -146,7 +146,7 @@ async fn a_database_that_ends_early_is_not_taken_for_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_receiver_that_does_not_want_a_snapshot_says_so_before_it_has_come() {
+async fn receiver_rejects_an_unwanted_snapshot_before_reading_it_all() {
     let [mut one, two] = cluster().await;
     two.raft.removed.lock().insert(1);
     let (database, produced) = source(16 << 10);
@@ -161,7 +161,7 @@ async fn a_receiver_that_does_not_want_a_snapshot_says_so_before_it_has_come() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_snapshot_to_the_same_peer_is_not_sent_beside_the_first() {
+async fn concurrent_second_snapshot_to_the_same_peer_is_rejected() {
     let [mut one, mut two] = cluster().await;
     let (end, chunks) = mpsc::channel(1);
     let bytes = 4;
@@ -178,7 +178,7 @@ async fn a_second_snapshot_to_the_same_peer_is_not_sent_beside_the_first() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_end_of_a_snapshot_is_reported_when_its_peer_is_removed() {
+async fn snapshot_is_reported_failed_when_its_peer_is_removed() {
     let mut one = Member::start(1).await;
     let (database, _) = source(1);
     one.transport.send_snapshot(snapshot(1, 2, 77), database);

@@ -14,7 +14,7 @@ use crate::codec::StreamType;
 use super::member::{CLUSTER, Event, Member, append, cluster, message};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_arrive_as_they_were_sent_and_in_order() {
+async fn messages_arrive_intact_and_in_order() {
     let [one, mut two] = cluster().await;
     let appends: Vec<_> = (5..1505).map(|index| append(1, 2, index, "x")).collect();
     let others: Vec<_> = (0..1500)
@@ -44,7 +44,7 @@ async fn messages_arrive_as_they_were_sent_and_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_that_fails_late_leaves_a_peer_with_all_its_streams_active() {
+async fn late_request_failure_does_not_deactivate_a_peer_with_open_streams() {
     let [mut one, two] = cluster().await;
     two.transport.send([append(2, 1, 5, "x"), message(MessageType::MsgHeartbeat, 2, 1)]);
     one.message().await;
@@ -56,7 +56,7 @@ async fn a_request_that_fails_late_leaves_a_peer_with_all_its_streams_active() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_append_of_many_megabytes_arrives() {
+async fn multi_megabyte_append_arrives_intact() {
     let [one, mut two] = cluster().await;
     let data: Vec<u8> = (0..20_u32 << 20).map(|at| (at % 251) as u8).collect();
     // The first append is sent in full, and the second in the compact form.
@@ -68,7 +68,7 @@ async fn an_append_of_many_megabytes_arrives() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streams_come_back_when_their_connections_are_killed() {
+async fn streams_reconnect_after_their_connections_are_killed() {
     let [mut one, mut two] = cluster().await;
     for round in 0..3 {
         one.kill_connections().await;
@@ -80,7 +80,7 @@ async fn streams_come_back_when_their_connections_are_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_streams_messages_go_by_themselves() {
+async fn messages_fall_back_to_post_without_streams() {
     let one = Member::start(1).await;
     let mut two = Member::start(2).await;
     // Member 2 requests no streams, because it does not know member 1.
@@ -92,7 +92,7 @@ async fn without_streams_messages_go_by_themselves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_is_not_known_yet_is_answered() {
+async fn unknown_member_can_receive_responses() {
     let mut one = Member::start(1).await;
     let mut two = Member::start(2).await;
     two.add(&one);
@@ -122,7 +122,7 @@ async fn open_unread_stream(member: &Member, id: u64) -> TcpStream {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_reads_nothing_loses_its_messages_and_holds_up_nobody() {
+async fn stalled_peer_drops_messages_without_blocking_other_peers() {
     let [mut one, mut two] = cluster().await;
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", silent.local_addr().unwrap());
@@ -141,7 +141,7 @@ async fn a_peer_that_reads_nothing_loses_its_messages_and_holds_up_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_is_not_there_is_reported_for_each_message() {
+async fn unreachable_peer_is_reported_for_every_message() {
     let mut one = Member::start(1).await;
     one.transport.add_peer(2, &["http://127.0.0.1:1"]);
     one.transport.send((0..500).map(|_| message(MessageType::MsgPreVote, 1, 2)));
@@ -152,7 +152,7 @@ async fn a_peer_that_is_not_there_is_reported_for_each_message() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_request_whose_answer_is_lost_is_not_sent_again() {
+async fn read_index_request_is_not_resent_after_a_lost_response() {
     let mut one = Member::start(1).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -177,7 +177,7 @@ async fn is_post(listener: &TcpListener) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_that_says_nothing_is_dialed_again() {
+async fn silent_stream_is_redialed() {
     let short = Duration::from_millis(300);
     let one = Member::start_with(1, |config| config.read_timeout = short).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -201,7 +201,7 @@ async fn a_stream_that_says_nothing_is_dialed_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_several_addresses_one_that_answers_is_found() {
+async fn dialer_fails_over_to_a_reachable_peer_url() {
     let one = Member::start(1).await;
     let mut two = Member::start(2).await;
     one.transport.add_peer(2, &["http://127.0.0.1:1".to_owned(), two.url()]);
@@ -216,7 +216,7 @@ async fn of_several_addresses_one_that_answers_is_found() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_asks_while_it_is_removed_gets_a_stream_that_has_ended() {
+async fn stream_attached_to_a_removed_peer_ends_immediately() {
     let [one, two] = cluster().await;
     let peer = one.transport.peer(2).unwrap();
     one.transport.remove_peer(2);
@@ -228,7 +228,7 @@ async fn a_peer_that_asks_while_it_is_removed_gets_a_stream_that_has_ended() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_to_nobody_and_to_strangers_are_dropped() {
+async fn messages_to_id_zero_or_unknown_peers_are_dropped() {
     let [mut one, mut two] = cluster().await;
     let heartbeat = message(MessageType::MsgHeartbeat, 1, 2);
     one.transport.send([
@@ -242,7 +242,7 @@ async fn messages_to_nobody_and_to_strangers_are_dropped() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopped_transport_ends_its_streams_and_takes_no_peers() {
+async fn stopped_transport_closes_its_streams_and_adds_no_peers() {
     let [mut one, two] = cluster().await;
     two.transport.stop();
     two.add(&one);
@@ -256,7 +256,7 @@ async fn a_stopped_transport_ends_its_streams_and_takes_no_peers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_waits_in_a_stream_that_is_replaced_is_lost_and_reported() {
+async fn messages_queued_in_a_replaced_stream_are_dropped_and_reported() {
     let mut one = Member::start(1).await;
     one.transport.add_peer(2, &["http://127.0.0.1:1"]);
     let peer = one.transport.peer(2).unwrap();
@@ -273,7 +273,7 @@ async fn what_waits_in_a_stream_that_is_replaced_is_lost_and_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_that_has_nothing_to_say_says_that_it_lives() {
+async fn idle_stream_sends_link_heartbeats() {
     let short = Duration::from_millis(300);
     let one = Member::start_with(1, |config| config.read_timeout = short).await;
     one.transport.add_peer(2, &["http://127.0.0.1:1"]);
@@ -291,7 +291,7 @@ async fn a_stream_that_has_nothing_to_say_says_that_it_lives() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_waits_is_bounded_in_bytes_too() {
+async fn send_queue_is_bounded_in_bytes() {
     let mut one = Member::start(1).await;
     one.transport.add_peer(2, &["http://127.0.0.1:1"]);
     let _unread = one.transport.peer(2).unwrap().attach(StreamType::MsgApp);
@@ -306,7 +306,7 @@ async fn what_waits_is_bounded_in_bytes_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_clients_of_a_follower_write_in_a_burst_is_not_lost() {
+async fn burst_of_forwarded_proposals_is_not_dropped() {
     let one = Member::start(1).await;
     one.transport.add_peer(2, &["http://127.0.0.1:1"]);
     let _unread = one.transport.peer(2).unwrap().attach(StreamType::Message);
@@ -336,13 +336,13 @@ async fn result_of_response(head: &str) -> Event {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_forbids_messages_knows_this_member_as_removed() {
+async fn forbidden_response_from_a_peer_reports_removal() {
     let head = format!("403 Forbidden\r\nX-Etcd-Cluster-ID: {CLUSTER:x}");
     assert_eq!(result_of_response(&head).await, Event::Removed);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refusal_by_a_proxy_is_no_removal() {
+async fn forbidden_or_gone_response_from_a_proxy_does_not_report_removal() {
     for head in ["403 Forbidden", "410 Gone", "403 Forbidden\r\nX-Etcd-Cluster-ID: 1"] {
         assert_eq!(result_of_response(head).await, Event::Unreachable(2), "{head}");
     }

@@ -30,7 +30,7 @@ fn client(trusted: &rcgen::Certificate) -> Arc<rustls::ClientConfig> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn peers_are_dialed_with_the_certificates_of_the_moment() {
+async fn dials_use_the_current_tls_config() {
     let served = certificate();
     let trusting_client = client(&served.cert);
     let distrusting_client = client(&certificate().cert);
@@ -74,7 +74,7 @@ async fn peers_are_dialed_with_the_certificates_of_the_moment() {
 }
 
 #[tokio::test]
-async fn without_certificates_a_peer_with_tls_cannot_be_reached() {
+async fn tls_peer_is_unreachable_without_a_tls_config() {
     let mut one = Member::start(1).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap());

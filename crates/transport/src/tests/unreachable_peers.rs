@@ -34,7 +34,7 @@ async fn working_peer(member: &Member) -> (TcpListener, Vec<TcpStream>) {
 }
 
 #[tokio::test]
-async fn a_dead_peer_behind_a_proxy_gets_no_burst_of_dials() {
+async fn dead_peer_behind_a_proxy_is_not_redialed_in_a_burst() {
     let member = Member::start_with(1, |config| config.read_timeout = PATIENCE).await;
     let (proxy, streams) = working_peer(&member).await;
     let stopped_at = Instant::now();
@@ -48,7 +48,7 @@ async fn a_dead_peer_behind_a_proxy_gets_no_burst_of_dials() {
 }
 
 #[tokio::test]
-async fn a_peer_that_closes_its_streams_and_its_port_is_reported_as_down() {
+async fn peer_that_closes_its_streams_and_port_is_reported_down() {
     let member = Member::start(1).await;
     drop(working_peer(&member).await);
     timeout(PATIENCE, member.raft.down.notified())
@@ -57,7 +57,7 @@ async fn a_peer_that_closes_its_streams_and_its_port_is_reported_as_down() {
 }
 
 #[tokio::test]
-async fn a_peer_without_a_valid_url_is_served_and_is_dialed_after_an_update() {
+async fn peer_with_an_invalid_url_is_served_and_dialed_after_an_update() {
     let mut one = Member::start(1).await;
     let mut two = Member::start(2).await;
     one.transport.add_peer(2, &["http://127.0.0.1:238000"]);

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reserving_space_keeps_the_length_and_the_bytes_of_a_file() {
+    fn reserve_preserves_file_length_and_contents() {
         let segment = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&segment, [7; 10_000]).unwrap();
         for bytes in [100, 1 << 20] {
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_share_a_lock_and_a_writer_has_it_alone() {
+    fn read_locks_are_shared_and_write_lock_is_exclusive() {
         let segment = tempfile::NamedTempFile::new().unwrap();
         let [first, second, writer] = [(); 3].map(|()| segment.reopen().unwrap());
         assert!(try_lock(&first, false).unwrap() && try_lock(&second, false).unwrap());

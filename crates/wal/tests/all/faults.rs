@@ -160,7 +160,7 @@ fn kind_of<T>(result: Result<T, Error>) -> ErrorKind {
 }
 
 #[test]
-fn a_full_disk_is_reported_when_three_quarters_of_the_last_segment_are_used() {
+fn disk_full_is_reported_at_three_quarters_of_last_segment() {
     let log_dir = LogDirectory::new();
     log_dir.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
     let mut wal = log_dir.create().unwrap();
@@ -182,7 +182,7 @@ fn a_full_disk_is_reported_when_three_quarters_of_the_last_segment_are_used() {
 }
 
 #[test]
-fn a_full_disk_is_reported_at_once_if_the_largest_write_may_not_fit() {
+fn disk_full_is_reported_immediately_if_largest_write_may_not_fit() {
     let log_dir = LogDirectory::new();
     log_dir.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
     let mut wal = log_dir.create().unwrap();
@@ -192,7 +192,7 @@ fn a_full_disk_is_reported_at_once_if_the_largest_write_may_not_fit() {
 }
 
 #[test]
-fn a_full_disk_is_asked_again_after_a_32nd_of_a_segment_or_after_a_removal() {
+fn reservation_is_retried_after_a_32nd_of_a_segment_or_a_removal() {
     let full_log = || {
         let log_dir = LogDirectory::new();
         log_dir.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
@@ -215,7 +215,7 @@ fn a_full_disk_is_asked_again_after_a_32nd_of_a_segment_or_after_a_removal() {
 }
 
 #[test]
-fn another_failure_of_the_next_segment_is_reported_at_once_and_ends_the_log_at_its_last_byte() {
+fn other_reservation_errors_fail_immediately_and_poison_log_at_segment_end() {
     let log_dir = LogDirectory::new();
     log_dir.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::PermissionDenied);
     let mut wal = log_dir.create().unwrap();
@@ -229,7 +229,7 @@ fn another_failure_of_the_next_segment_is_reported_at_once_and_ends_the_log_at_i
 }
 
 #[test]
-fn a_segment_that_could_not_be_reserved_early_is_made_when_it_is_needed() {
+fn unreserved_segment_is_created_on_demand() {
     let log_dir = LogDirectory::new();
     log_dir.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
     let mut wal = log_dir.create().unwrap();
@@ -239,7 +239,7 @@ fn a_segment_that_could_not_be_reserved_early_is_made_when_it_is_needed() {
 }
 
 #[test]
-fn segments_are_shorter_on_a_small_volume() {
+fn segments_are_smaller_on_small_volume() {
     // A segment, plus the extra megabyte preallocated after it, occupies at most an eighth of the free space.
     let space_needed = |segment: u64| 8 * (segment + (1 << 20));
     for (free, expected) in [
@@ -260,7 +260,7 @@ fn segments_are_shorter_on_a_small_volume() {
 }
 
 #[test]
-fn no_write_waits_while_the_next_segment_is_reserved() {
+fn segment_reservation_does_not_block_writes() {
     let log_dir = LogDirectory::with_threads();
     let gate = log_dir.disk.delay(Operation::Open(OpenMode::Create));
     let mut wal = log_dir.create().unwrap();
@@ -271,7 +271,7 @@ fn no_write_waits_while_the_next_segment_is_reserved() {
 }
 
 #[test]
-fn no_write_waits_while_segments_are_removed_and_a_later_release_is_not_forgotten() {
+fn segment_removal_does_not_block_writes_or_drop_later_release() {
     let log_dir = LogDirectory::with_threads();
     let mut wal = log_dir.create().unwrap();
     let gate = log_dir.disk.delay(Operation::Remove);
@@ -286,7 +286,7 @@ fn no_write_waits_while_segments_are_removed_and_a_later_release_is_not_forgotte
 }
 
 #[test]
-fn a_segment_that_cannot_be_removed_is_reported_unless_it_is_gone() {
+fn segment_removal_errors_are_reported_except_not_found() {
     for (kind, is_reported) in [(ErrorKind::PermissionDenied, true), (ErrorKind::NotFound, false)] {
         let log_dir = LogDirectory::with_threads();
         let mut wal = log_dir.create().unwrap();
@@ -300,7 +300,7 @@ fn a_segment_that_cannot_be_removed_is_reported_unless_it_is_gone() {
 }
 
 #[test]
-fn a_creation_continues_an_interrupted_one_but_reports_other_errors() {
+fn create_resumes_after_interruption_but_reports_other_errors() {
     let log_dir = LogDirectory::new();
     for (operation, name) in [
         (Operation::List, "wal"),
@@ -316,7 +316,7 @@ fn a_creation_continues_an_interrupted_one_but_reports_other_errors() {
 }
 
 #[test]
-fn a_reader_lists_the_segments_again_if_one_has_gone_but_not_for_ever() {
+fn read_retries_vanished_segment_a_bounded_number_of_times() {
     let log_dir = LogDirectory::new();
     drop(log_dir.create().unwrap());
     let read = |kind: ErrorKind, failures: u32| {
@@ -335,7 +335,7 @@ fn a_reader_lists_the_segments_again_if_one_has_gone_but_not_for_ever() {
 }
 
 #[test]
-fn a_file_that_cannot_be_written_is_still_read() {
+fn unwritable_file_is_still_readable() {
     let log_dir = LogDirectory::new();
     drop(log_dir.create().unwrap());
     for (kind, is_read) in [

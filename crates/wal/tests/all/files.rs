@@ -8,7 +8,7 @@ use std::path::Path;
 use etched_wal::disk::{Disk as _, DiskFile as _, OpenMode, RealDisk};
 
 #[test]
-fn names_are_made_and_removed_and_their_errors_are_reported() {
+fn directory_and_link_operations_work_and_report_errors() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("dir");
     let file = temp.path().join("a");
@@ -25,7 +25,7 @@ fn names_are_made_and_removed_and_their_errors_are_reported() {
 }
 
 #[test]
-fn a_link_to_itself_is_no_directory() {
+fn create_dir_fails_on_symlink_loop() {
     let temp = tempfile::tempdir().unwrap();
     let link = temp.path().join("loop");
     std::os::unix::fs::symlink("loop", &link).unwrap();
@@ -33,7 +33,7 @@ fn a_link_to_itself_is_no_directory() {
 }
 
 #[test]
-fn a_file_is_cut_and_read_to_its_end() {
+fn truncated_file_is_read_up_to_new_length() {
     let temp = tempfile::tempdir().unwrap();
     let file = RealDisk.open(&temp.path().join("a"), OpenMode::Create).unwrap();
     file.write_at(0, b"0123456789").unwrap();
@@ -44,7 +44,7 @@ fn a_file_is_cut_and_read_to_its_end() {
 }
 
 #[test]
-fn errors_of_a_read_and_of_a_sync_are_reported() {
+fn read_and_sync_errors_are_reported() {
     let open = |path: &str| RealDisk.open(Path::new(path), OpenMode::Read).unwrap();
     assert_eq!(open(".").read_at(0, &mut [0]).unwrap_err().kind(), ErrorKind::IsADirectory);
     // This device does not support fsync, so the error proves that the system call was made.
@@ -52,7 +52,7 @@ fn errors_of_a_read_and_of_a_sync_are_reported() {
 }
 
 #[test]
-fn a_lock_keeps_others_out_until_the_file_is_closed() {
+fn lock_is_exclusive_until_file_is_closed() {
     let temp = tempfile::tempdir().unwrap();
     let open = || RealDisk.open(&temp.path().join("a"), OpenMode::Create).unwrap();
     let first = open();

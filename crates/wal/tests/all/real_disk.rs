@@ -57,7 +57,7 @@ fn three_segments(wal: &mut Wal) {
 }
 
 #[test]
-fn a_new_log_has_its_full_size_and_the_next_one_reserved() {
+fn new_log_preallocates_current_and_next_segment() {
     let (_temp, dir, wal) = new_log();
     assert_eq!(names(&dir), ["0.tmp", "0000000000000000-0000000000000000.wal"]);
     let size = |name: &str| std::fs::metadata(dir.join(name)).unwrap().len();
@@ -70,7 +70,7 @@ fn a_new_log_has_its_full_size_and_the_next_one_reserved() {
 }
 
 #[test]
-fn a_segment_is_cut_at_its_used_length_and_the_next_is_named_after_what_follows() {
+fn rotation_truncates_segment_and_names_next_by_first_index() {
     let (_temp, dir, mut wal) = new_log();
     three_segments(&mut wal);
     drop(wal);
@@ -92,7 +92,7 @@ fn a_segment_is_cut_at_its_used_length_and_the_next_is_named_after_what_follows(
 }
 
 #[test]
-fn release_keeps_what_the_newest_usable_mark_needs() {
+fn release_keeps_segments_needed_by_newest_valid_snapshot() {
     let (_temp, dir, mut wal) = new_log();
     three_segments(&mut wal);
     assert!(wal.release_to(40).unwrap().is_empty());
@@ -117,7 +117,7 @@ fn release_keeps_what_the_newest_usable_mark_needs() {
 }
 
 #[test]
-fn segments_come_and_go_on_threads_beside_as_they_do_without() {
+fn background_threads_reserve_and_remove_segments() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("wal");
     let options = Options { background_threads: true, ..options() };
@@ -138,7 +138,7 @@ fn segments_come_and_go_on_threads_beside_as_they_do_without() {
 }
 
 #[test]
-fn a_log_that_is_only_read_stays_as_it_is_torn_end_included() {
+fn read_does_not_modify_log_or_repair_torn_tail() {
     let (_temp, dir, mut wal) = new_log();
     three_segments(&mut wal);
     wal.save_snapshot(&mark(20)).unwrap();
@@ -159,7 +159,7 @@ fn a_log_that_is_only_read_stays_as_it_is_torn_end_included() {
 }
 
 #[test]
-fn of_entries_that_the_store_has_only_the_newest_are_given_and_none_without_its_data() {
+fn open_returns_only_newest_applied_entries_with_full_data() {
     let (_temp, dir, mut wal) = new_log();
     three_segments(&mut wal);
     // Some entries up to the applied index overwrite earlier ones.
@@ -195,7 +195,7 @@ fn of_entries_that_the_store_has_only_the_newest_are_given_and_none_without_its_
 }
 
 #[test]
-fn a_mark_above_the_commit_index_is_not_valid_and_releases_nothing() {
+fn uncommitted_snapshot_is_invalid_and_releases_nothing() {
     let (_temp, dir, mut wal) = new_log();
     three_segments(&mut wal);
     wal.save_snapshot(&mark(50)).unwrap();
@@ -206,7 +206,7 @@ fn a_mark_above_the_commit_index_is_not_valid_and_releases_nothing() {
 }
 
 #[test]
-fn a_log_is_not_opened_before_a_mark_that_took_its_place() {
+fn received_snapshot_invalidates_earlier_snapshots() {
     let (_temp, dir, mut wal) = new_log();
     three_segments(&mut wal);
     wal.save_snapshot(&mark(35)).unwrap();
@@ -227,7 +227,7 @@ fn a_log_is_not_opened_before_a_mark_that_took_its_place() {
 }
 
 #[test]
-fn entries_that_were_replaced_from_below_the_mark_are_not_read() {
+fn entries_overwritten_from_below_snapshot_are_not_read() {
     let (_temp, dir, mut wal) = new_log();
     let old: Vec<_> = (1..=9).map(|index| entry(index, 5)).collect();
     wal.save(Some(&state(3)), &old, false).unwrap();
@@ -241,7 +241,7 @@ fn entries_that_were_replaced_from_below_the_mark_are_not_read() {
 }
 
 #[test]
-fn a_mark_from_the_leader_replaces_the_log() {
+fn snapshot_from_leader_replaces_log() {
     let (_temp, dir, mut wal) = new_log();
     wal.save(Some(&state(3)), &(1..=9).map(|index| entry(index, 5)).collect::<Vec<_>>(), false)
         .unwrap();
@@ -260,7 +260,7 @@ fn a_mark_from_the_leader_replaces_the_log() {
 }
 
 #[test]
-fn a_log_that_is_held_is_refused_at_once_or_waited_for() {
+fn locked_log_is_rejected_or_awaited_per_option() {
     let (_temp, dir, mut wal) = new_log();
     wal.save(Some(&state(0)), &[entry(1, 9)], false).unwrap();
     assert!(matches!(open(&dir, &SnapshotMark::default()), Err(Error::Locked { .. })));
@@ -279,7 +279,7 @@ fn a_log_that_is_held_is_refused_at_once_or_waited_for() {
 }
 
 #[test]
-fn a_creation_that_was_interrupted_starts_over_and_one_under_way_is_respected() {
+fn create_restarts_interrupted_creation_but_rejects_running_one() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("wal");
     let building = temp.path().join("wal.tmp");
@@ -295,7 +295,7 @@ fn a_creation_that_was_interrupted_starts_over_and_one_under_way_is_respected() 
 }
 
 #[test]
-fn opening_a_log_removes_nothing_beside_it() {
+fn open_keeps_sibling_tmp_directory() {
     let (_temp, dir, wal) = new_log();
     drop(wal);
     // A user's copy, as made by `cp -a wal wal.tmp`.
@@ -308,7 +308,7 @@ fn opening_a_log_removes_nothing_beside_it() {
 }
 
 #[test]
-fn a_log_is_made_beside_its_name_however_that_is_spelled() {
+fn create_handles_trailing_slashes_and_dots_in_path() {
     let temp = tempfile::tempdir().unwrap();
     for spelling in ["a/wal/", "b//wal//", "c/wal/.", "./d/wal"] {
         let dir = temp.path().join(spelling);
@@ -319,7 +319,7 @@ fn a_log_is_made_beside_its_name_however_that_is_spelled() {
 }
 
 #[test]
-fn a_creation_that_fails_leaves_nothing() {
+fn failed_create_leaves_no_files() {
     let temp = tempfile::tempdir().unwrap();
     let volume = temp.path().join("volume");
     std::fs::create_dir(&volume).unwrap();
@@ -333,7 +333,7 @@ fn a_creation_that_fails_leaves_nothing() {
 }
 
 #[test]
-fn a_log_is_made_inside_what_is_there_and_links_are_followed() {
+fn create_uses_existing_directory_and_follows_symlinks() {
     let temp = tempfile::tempdir().unwrap();
     let at = |name: &str| temp.path().join(name);
     std::fs::create_dir_all(at("volume/lost+found")).unwrap();
@@ -364,7 +364,7 @@ fn a_log_is_made_inside_what_is_there_and_links_are_followed() {
 
 /// NFS treats `flock` and record locks as one kind, so taking both on a file would conflict.
 #[test]
-fn a_segment_has_one_lock_and_that_is_etcds() {
+fn segment_takes_one_etcd_compatible_lock() {
     let (_temp, dir, wal) = new_log();
     let segment = dir.join("0000000000000000-0000000000000000.wal");
     let inode = std::os::unix::fs::MetadataExt::ino(&segment.metadata().unwrap());
@@ -380,7 +380,7 @@ fn a_segment_has_one_lock_and_that_is_etcds() {
 }
 
 #[test]
-fn a_damaged_log_is_refused_but_its_entries_before_the_damage_can_be_read() {
+fn corrupt_log_is_rejected_but_earlier_entries_are_salvageable() {
     let (_temp, dir, mut wal) = new_log();
     wal.save(Some(&state(1)), &[entry(1, 1000)], false).unwrap();
     wal.save_snapshot(&mark(1)).unwrap();
@@ -411,7 +411,7 @@ fn a_damaged_log_is_refused_but_its_entries_before_the_damage_can_be_read() {
 }
 
 #[test]
-fn a_hole_in_the_sequence_is_refused() {
+fn missing_segment_is_rejected() {
     let (_temp, dir, mut wal) = new_log();
     three_segments(&mut wal);
     drop(wal);
@@ -421,7 +421,7 @@ fn a_hole_in_the_sequence_is_refused() {
 }
 
 #[test]
-fn a_missing_directory_gives_one_line_with_the_path() {
+fn missing_directory_gives_one_line_error_with_path() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("nowhere");
     let error = open(&dir, &SnapshotMark::default()).unwrap_err().to_string();
@@ -430,7 +430,7 @@ fn a_missing_directory_gives_one_line_with_the_path() {
 }
 
 #[test]
-fn a_log_of_real_etcd_is_read_and_continued() {
+fn etcd_log_can_be_read_and_appended() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("wal");
     std::fs::create_dir(&dir).unwrap();
@@ -453,7 +453,7 @@ fn a_log_of_real_etcd_is_read_and_continued() {
 }
 
 #[test]
-fn an_old_segment_that_somebody_has_removed_is_no_failure() {
+fn release_tolerates_already_deleted_segment() {
     let (_temp, dir, mut wal) = new_log();
     three_segments(&mut wal);
     wal.save_snapshot(&mark(35)).unwrap();
@@ -465,7 +465,7 @@ fn an_old_segment_that_somebody_has_removed_is_no_failure() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn a_removed_file_is_shortened_only_if_nobody_else_can_read_it() {
+fn removed_file_is_truncated_only_without_other_links_or_readers() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("segment");
     let link = directory.path().join("link");
@@ -486,7 +486,7 @@ fn a_removed_file_is_shortened_only_if_nobody_else_can_read_it() {
 }
 
 #[test]
-fn a_deleted_segment_is_reported_exactly_if_the_log_needs_it() {
+fn deleted_segment_is_reported_only_if_needed() {
     for (checkpoint, deleted, is_needed) in
         [(1, 0, true), (1, 1, true), (20, 0, false), (20, 1, true), (40, 1, false), (40, 2, true)]
     {
@@ -504,7 +504,7 @@ fn a_deleted_segment_is_reported_exactly_if_the_log_needs_it() {
 }
 
 #[test]
-fn segments_that_the_log_removes_itself_are_not_reported_as_missing() {
+fn released_segments_are_not_reported_as_missing() {
     let (_temp, _dir, mut wal) = new_log();
     three_segments(&mut wal);
     wal.save_snapshot(&mark(40)).unwrap();

@@ -73,7 +73,7 @@ fn damage(dir: &Path) -> Damage {
 }
 
 #[test]
-fn a_new_term_and_a_new_vote_are_synced_and_a_commit_index_is_not() {
+fn term_or_vote_change_is_synced_but_commit_index_is_not() {
     let (_temp, mut wal) = new_log(4096);
     append(&mut wal, 1);
     assert_eq!(operations(&mut wal), (1, 1));
@@ -84,7 +84,7 @@ fn a_new_term_and_a_new_vote_are_synced_and_a_commit_index_is_not() {
 }
 
 #[test]
-fn commit_indexes_do_not_pile_up_in_memory_and_neither_do_the_times_of_writes() {
+fn buffered_hard_states_and_latency_samples_are_bounded() {
     let temp = tempfile::tempdir().unwrap();
     let options = Options { sync: false, ..options(1 << 20) };
     let mut wal = Wal::create(RealDisk, temp.path(), b"\x08\x01", &options).unwrap();
@@ -99,7 +99,7 @@ fn commit_indexes_do_not_pile_up_in_memory_and_neither_do_the_times_of_writes() 
 }
 
 #[test]
-fn the_bytes_of_the_log_are_the_same_after_it_is_opened_again() {
+fn appended_bytes_is_unchanged_after_reopen() {
     let (temp, mut wal) = new_log(4096);
     (0..10).for_each(|_| _ = append(&mut wal, 1000));
     wal.save(Some(&state(10)), &[], false).unwrap();
@@ -112,7 +112,7 @@ fn the_bytes_of_the_log_are_the_same_after_it_is_opened_again() {
 }
 
 #[test]
-fn records_are_read_across_the_chunks_of_the_reader() {
+fn records_spanning_read_chunks_are_read() {
     let (temp, mut wal) = new_log(1 << 20);
     let sizes = [100_000, 100_000, 100_000, 300_000, 10, 500_000, 10];
     sizes.iter().for_each(|bytes| _ = append(&mut wal, *bytes));
@@ -122,7 +122,7 @@ fn records_are_read_across_the_chunks_of_the_reader() {
 }
 
 #[test]
-fn files_with_other_names_are_no_segments() {
+fn files_with_invalid_segment_names_are_ignored() {
     let (temp, wal) = new_log(4096);
     drop(wal);
     for name in ["1-1.wal", "+000000000000001-0000000000000001.wal"] {
@@ -132,7 +132,7 @@ fn files_with_other_names_are_no_segments() {
 }
 
 #[test]
-fn a_lost_sector_is_a_torn_write_only_in_the_last_segment() {
+fn zeroed_sector_is_a_torn_write_only_in_last_segment() {
     for is_last in [true, false] {
         let (temp, mut wal) = new_log(4096);
         append(&mut wal, if is_last { 2000 } else { 5000 });
@@ -147,7 +147,7 @@ fn a_lost_sector_is_a_torn_write_only_in_the_last_segment() {
 }
 
 #[test]
-fn a_flipped_bit_in_the_last_entry_is_no_torn_write() {
+fn bit_flip_in_last_entry_is_not_a_torn_write() {
     let (temp, mut wal) = new_log(4096);
     let start = append(&mut wal, 2000);
     drop(wal);
@@ -160,7 +160,7 @@ fn a_flipped_bit_in_the_last_entry_is_no_torn_write() {
 }
 
 #[test]
-fn a_segment_must_begin_with_the_checksum_of_the_one_before() {
+fn segment_must_start_with_crc_of_previous_segment() {
     let two_segments = |bytes| {
         let (temp, mut wal) = new_log(4096);
         append(&mut wal, bytes);
@@ -177,7 +177,7 @@ fn a_segment_must_begin_with_the_checksum_of_the_one_before() {
 }
 
 #[test]
-fn a_segment_needs_its_whole_head_and_nothing_more() {
+fn header_only_segment_is_valid_and_missing_header_is_damage() {
     let (temp, mut wal) = new_log(4096);
     wal.save(None, &[entry(1, 5000)], false).unwrap();
     drop(wal);
@@ -187,7 +187,7 @@ fn a_segment_needs_its_whole_head_and_nothing_more() {
 }
 
 #[test]
-fn later_writes_show_that_lost_bytes_were_synced_however_far_they_are() {
+fn zeroed_range_before_later_synced_writes_is_damage() {
     let (temp, mut wal) = new_log(2 << 20);
     let start = append(&mut wal, 600_000);
     let second = append(&mut wal, 10);
@@ -199,7 +199,7 @@ fn later_writes_show_that_lost_bytes_were_synced_however_far_they_are() {
 }
 
 #[test]
-fn a_length_beyond_the_file_is_no_torn_write_if_records_follow() {
+fn oversized_length_followed_by_records_is_not_a_torn_write() {
     let (temp, mut wal) = new_log(4096);
     append(&mut wal, 2000);
     let start = wal.appended_bytes() as usize;
@@ -214,7 +214,7 @@ fn a_length_beyond_the_file_is_no_torn_write_if_records_follow() {
 }
 
 #[test]
-fn a_gap_names_the_last_entry_before_it() {
+fn entry_gap_error_names_last_entry_before_gap() {
     let (temp, mut wal) = new_log(4096);
     (0..5).for_each(|_| _ = append(&mut wal, 1));
     wal.save_snapshot(&mark(2)).unwrap();
@@ -228,7 +228,7 @@ fn a_gap_names_the_last_entry_before_it() {
 }
 
 #[test]
-fn a_mark_is_invalid_if_the_log_went_on_at_its_index() {
+fn snapshot_is_invalid_if_entry_is_later_written_at_its_index() {
     let (temp, mut wal) = new_log(4096);
     append(&mut wal, 1);
     wal.save_snapshot(&mark(2)).unwrap();

@@ -13,7 +13,7 @@ fn ops(text: &str) -> Vec<Op> {
 }
 
 #[test]
-fn the_created_answer_comes_first_with_the_current_revision() {
+fn created_response_comes_first_with_current_revision() {
     let mut server = Server::new();
     server.put("a", "1");
     let stream = server.open();
@@ -23,7 +23,7 @@ fn the_created_answer_comes_first_with_the_current_revision() {
 }
 
 #[test]
-fn from_now_is_after_what_the_client_could_read() {
+fn watch_without_start_revision_begins_after_last_readable_revision() {
     let server = Server::new();
     let stream = server.open();
     let read = 2;
@@ -38,7 +38,7 @@ fn from_now_is_after_what_the_client_could_read() {
 }
 
 #[test]
-fn watch_id_0_takes_the_lowest_unused_id_and_never_one_again() {
+fn watch_id_0_assigns_next_free_id_without_reuse() {
     let server = Server::new();
     let stream = server.open();
     let with_id = |watch_id| WatchCreateRequest { watch_id, ..watch_key("a") };
@@ -51,7 +51,7 @@ fn watch_id_0_takes_the_lowest_unused_id_and_never_one_again() {
 }
 
 #[test]
-fn a_refused_creation_gets_one_answer_and_the_stream_lives_on() {
+fn rejected_create_gets_one_response_and_stream_stays_open() {
     let server = Server::new();
     let stream = server.open();
     let duplicate = WatchCreateRequest { watch_id: 5, ..watch_key("a") };
@@ -77,7 +77,7 @@ fn a_refused_creation_gets_one_answer_and_the_stream_lives_on() {
 }
 
 #[test]
-fn an_empty_key_is_the_key_of_one_zero_byte_and_a_zero_end_is_open() {
+fn empty_key_means_zero_byte_and_zero_range_end_is_unbounded() {
     let server = Server::new();
     let check = |key: &str, end: &str, expected: &[&str]| {
         let stream = server.open();
@@ -99,7 +99,7 @@ fn an_empty_key_is_the_key_of_one_zero_byte_and_a_zero_end_is_open() {
 }
 
 #[test]
-fn without_a_start_revision_a_watch_begins_now() {
+fn watch_without_start_revision_gets_only_new_events() {
     let mut server = Server::new();
     server.put("a", "old");
     let stream = server.open();
@@ -112,7 +112,7 @@ fn without_a_start_revision_a_watch_begins_now() {
 
 /// etcd issue 20221.
 #[test]
-fn a_watch_of_the_future_is_silent_until_its_revision() {
+fn future_watch_is_silent_until_start_revision() {
     let mut server = Server::new();
     let stream = server.open();
     let request = WatchCreateRequest { progress_notify: true, ..watch_key("a") };
@@ -130,7 +130,7 @@ fn a_watch_of_the_future_is_silent_until_its_revision() {
 }
 
 #[test]
-fn the_next_revision_is_the_future_until_any_key_makes_it() {
+fn watch_at_next_revision_gets_no_progress_until_any_write() {
     let server = Server::new();
     let stream = server.open();
     let request = WatchCreateRequest { progress_notify: true, ..watch_key("a") };
@@ -145,7 +145,7 @@ fn the_next_revision_is_the_future_until_any_key_makes_it() {
 }
 
 #[test]
-fn a_watch_below_the_compacted_revision_is_created_then_canceled_and_keeps_its_id() {
+fn compacted_watch_is_created_then_canceled_and_keeps_its_id() {
     let server = Server::new();
     for value in ["2", "3", "4"] {
         server.put("a", value);
@@ -172,7 +172,7 @@ fn a_watch_below_the_compacted_revision_is_created_then_canceled_and_keeps_its_i
 }
 
 #[test]
-fn a_watch_from_exactly_the_compacted_revision_works() {
+fn watch_from_compact_revision_succeeds() {
     let mut server = Server::new();
     for value in ["2", "3", "4"] {
         server.put("a", value);
@@ -186,7 +186,7 @@ fn a_watch_from_exactly_the_compacted_revision_works() {
 
 /// etcd issues 18089 and 19179.
 #[test]
-fn a_delete_at_the_very_revision_of_the_compaction_is_delivered() {
+fn delete_at_compact_revision_is_delivered() {
     let mut server = Server::new();
     server.put("a", "2");
     let late_stream = server.open();
@@ -206,7 +206,7 @@ fn a_delete_at_the_very_revision_of_the_compaction_is_delivered() {
 }
 
 #[test]
-fn cancel_is_answered_without_a_reason_and_an_unknown_id_not_at_all() {
+fn cancel_response_has_no_reason_and_unknown_id_is_ignored() {
     let server = Server::new();
     let stream = server.open();
     stream.create(&watch_key("a")).expect("the watcher is created");
@@ -258,7 +258,7 @@ fn prev_kv_is_silently_absent_when_compacted() {
 }
 
 #[test]
-fn the_events_of_one_revision_come_in_one_answer_in_the_order_of_execution() {
+fn events_of_one_revision_share_a_response_in_execution_order() {
     let server = Server::new();
     let stream = server.open();
     for request in [watch_range("a", "c"), watch_key("b"), watch_range("b", "z")] {
@@ -279,7 +279,7 @@ fn the_events_of_one_revision_come_in_one_answer_in_the_order_of_execution() {
 }
 
 #[test]
-fn a_batch_of_revisions_gives_one_live_answer_each() {
+fn synced_watcher_gets_one_response_per_revision() {
     let server = Server::new();
     let stream = server.open();
     stream.create(&watch_key("a")).expect("the watcher is created");
@@ -291,7 +291,7 @@ fn a_batch_of_revisions_gives_one_live_answer_each() {
 }
 
 #[test]
-fn catching_up_gives_a_thousand_revisions_an_answer_at_the_current_revision() {
+fn catch_up_sends_1000_revisions_per_response_with_current_header() {
     let mut server = Server::new();
     for value in 0..1500 {
         server.write(&ops(&format!("a={value} b={value}")));
@@ -309,7 +309,7 @@ fn catching_up_gives_a_thousand_revisions_an_answer_at_the_current_revision() {
 }
 
 #[test]
-fn filters_hide_their_kind_of_event_and_an_unknown_one_nothing() {
+fn filters_drop_matching_events_and_unknown_filter_is_ignored() {
     let mut server = Server::new();
     let check = |server: &mut Server, filters: &[i32], expected: &[&str]| {
         let request = WatchCreateRequest { filters: filters.to_vec(), ..watch_key("a") };
@@ -341,7 +341,7 @@ fn filters_hide_their_kind_of_event_and_an_unknown_one_nothing() {
 }
 
 #[test]
-fn fragments_are_below_the_limit_and_all_but_the_last_say_that_more_follows() {
+fn fragments_respect_size_limit_and_all_but_last_are_flagged() {
     let server = Server::new();
     let limits = Limits { outbox_bytes: 1 << 20, fragment_bytes: 70, group: 0 };
     let unfragmented = server.hub.open_stream(limits);
@@ -370,7 +370,7 @@ fn fragments_are_below_the_limit_and_all_but_the_last_say_that_more_follows() {
 }
 
 #[test]
-fn a_progress_tick_tells_watchers_that_asked_and_skips_one_after_an_event() {
+fn progress_tick_notifies_subscribers_and_skips_one_tick_after_event() {
     let server = Server::new();
     let stream = server.open();
     let with_progress = WatchCreateRequest { progress_notify: true, ..watch_key("a") };
@@ -391,7 +391,7 @@ fn a_progress_tick_tells_watchers_that_asked_and_skips_one_after_an_event() {
 }
 
 #[test]
-fn a_progress_tick_leaves_out_watchers_that_are_not_in_sync() {
+fn progress_tick_skips_unsynced_watchers() {
     let mut server = Server::new();
     server.put("a", "2");
     let stream = server.open();
@@ -406,7 +406,7 @@ fn a_progress_tick_leaves_out_watchers_that_are_not_in_sync() {
 }
 
 #[test]
-fn a_progress_request_is_answered_once_if_all_watchers_are_in_sync() {
+fn progress_request_is_answered_once_when_all_watchers_are_synced() {
     let mut server = Server::new();
     let stream = server.open();
     stream.progress();
@@ -431,7 +431,7 @@ fn a_progress_request_is_answered_once_if_all_watchers_are_in_sync() {
 
 /// As in etcd, a watcher canceled by a compaction still counts as one of the stream's watchers.
 #[test]
-fn a_progress_request_is_not_answered_while_an_id_canceled_by_compaction_is_taken() {
+fn progress_request_is_unanswered_while_compacted_watcher_remains() {
     let server = Server::new();
     server.put("a", "2");
     server.put("a", "3");
@@ -448,7 +448,7 @@ fn a_progress_request_is_not_answered_while_an_id_canceled_by_compaction_is_take
 }
 
 #[test]
-fn a_deferred_compacted_watcher_is_silent_until_it_is_reported_and_delays_no_other() {
+fn deferred_compacted_watcher_is_silent_until_reported_and_blocks_no_others() {
     let server = Server::new();
     server.put("a", "2");
     server.compact(server.put("a", "3"));
@@ -473,7 +473,7 @@ fn a_deferred_compacted_watcher_is_silent_until_it_is_reported_and_delays_no_oth
 
 /// etcd issue 15220.
 #[test]
-fn progress_stands_behind_the_events_it_vouches_for() {
+fn progress_is_sent_after_the_events_it_covers() {
     let server = Server::new();
     let stream = server.open();
     stream
@@ -490,7 +490,7 @@ fn progress_stands_behind_the_events_it_vouches_for() {
 }
 
 #[test]
-fn the_counters_follow_streams_watchers_and_events() {
+fn counters_track_streams_watchers_and_events() {
     let mut server = Server::new();
     let stream = server.open();
     stream.create(&watch_key("a")).expect("the watcher is created");

@@ -22,7 +22,7 @@ fn watching(server: &Server, request: &WatchCreateRequest) -> Stream {
 }
 
 #[test]
-fn a_round_reads_little_more_than_it_sends() {
+fn catch_up_round_reads_little_more_than_it_sends() {
     for prev_kv in [false, true] {
         let mut server = Server::new();
         put_kilobytes(&server, 500);
@@ -36,7 +36,7 @@ fn a_round_reads_little_more_than_it_sends() {
 }
 
 #[test]
-fn with_the_reserve_a_stream_queues_as_many_responses_as_in_etcd() {
+fn reserve_lets_stream_queue_128_responses_like_etcd() {
     let server = Server::new();
     server.hub.set_reserve(1 << 20);
     let stream = watching(&server, &watch_key("k"));
@@ -45,7 +45,7 @@ fn with_the_reserve_a_stream_queues_as_many_responses_as_in_etcd() {
 }
 
 #[test]
-fn streams_share_the_reserve_and_give_it_back() {
+fn reserve_is_shared_and_released_by_streams() {
     let server = Server::new();
     server.hub.set_reserve(50_000);
     let filled_stream = || {
@@ -69,7 +69,7 @@ fn read_one(stream: &Stream) -> usize {
 }
 
 #[test]
-fn a_client_that_keeps_reading_may_have_more_responses_queued() {
+fn actively_reading_client_may_queue_more_responses() {
     let server = Server::new();
     server.hub.set_reserve(1 << 20);
     let stream = watching(&server, &watch_key("k"));
@@ -82,7 +82,7 @@ fn a_client_that_keeps_reading_may_have_more_responses_queued() {
 }
 
 #[test]
-fn the_catch_up_reads_ahead_for_any_watcher_so_that_a_compaction_cancels_none() {
+fn catch_up_reads_ahead_so_compaction_cancels_no_watcher() {
     let mut server = Server::new();
     server.hub.set_reserve(4 << 20);
     let [alone, shared] = [(); 2].map(|()| watching(&server, &watch_key("k")));
@@ -98,7 +98,7 @@ fn the_catch_up_reads_ahead_for_any_watcher_so_that_a_compaction_cancels_none() 
 }
 
 #[test]
-fn only_a_round_for_a_lone_watcher_that_was_synced_is_urgent() {
+fn round_is_urgent_only_for_single_previously_synced_watcher() {
     for (start, watchers, is_urgent) in [(0, 1, true), (0, 2, false), (2, 1, false)] {
         let mut server = Server::new();
         server.hub.set_reserve(1 << 20);
@@ -114,7 +114,7 @@ fn only_a_round_for_a_lone_watcher_that_was_synced_is_urgent() {
 }
 
 #[test]
-fn a_synced_watcher_gets_no_reserve_while_its_neighbour_waits() {
+fn synced_watcher_gets_no_reserve_while_stream_has_unsynced_watcher() {
     let server = Server::new();
     let stream = watching(&server, &watch_key("k"));
     put_kilobytes(&server, 9);
@@ -125,7 +125,7 @@ fn a_synced_watcher_gets_no_reserve_while_its_neighbour_waits() {
 }
 
 #[test]
-fn creations_and_cancellations_do_not_wait_behind_the_reserve() {
+fn create_and_cancel_responses_overtake_events_in_reserve() {
     let server = Server::new();
     server.hub.set_reserve(1 << 20);
     let stream = watching(&server, &watch_key("k"));
@@ -142,7 +142,7 @@ fn creations_and_cancellations_do_not_wait_behind_the_reserve() {
 }
 
 #[test]
-fn a_creation_does_not_overtake_progress_of_the_whole_stream() {
+fn create_response_does_not_overtake_stream_progress() {
     let server = Server::new();
     server.hub.set_reserve(1 << 20);
     let stream = watching(&server, &watch_key("k"));
@@ -153,7 +153,7 @@ fn a_creation_does_not_overtake_progress_of_the_whole_stream() {
 }
 
 #[test]
-fn events_in_the_reserve_count_as_lag_and_delay_no_stop() {
+fn events_in_reserve_count_as_lag_and_do_not_delay_shutdown() {
     let server = Server::new();
     server.hub.set_reserve(1 << 20);
     let stream = watching(&server, &watch_key("k"));

@@ -28,7 +28,7 @@ const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 const DENIED: &str = "denied";
 
 #[test]
-fn every_watcher_gets_its_events_once_in_order_whatever_the_interleaving() {
+fn watchers_get_events_once_and_in_order_under_any_interleaving() {
     let mut totals = Totals::default();
     for seed in 0..SEEDS {
         totals.add(run(seed));

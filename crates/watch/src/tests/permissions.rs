@@ -20,7 +20,7 @@ fn take_responses(stream: &Stream) -> Vec<(usize, String)> {
 }
 
 #[test]
-fn a_watcher_gets_its_events_until_a_forbidden_one_is_due() {
+fn watcher_is_canceled_at_first_forbidden_event() {
     let server = Server::new();
     let stream = server.open();
     stream.create(&watch_range("a", "z")).unwrap();
@@ -33,7 +33,7 @@ fn a_watcher_gets_its_events_until_a_forbidden_one_is_due() {
 }
 
 #[test]
-fn a_watcher_that_is_behind_is_canceled_only_for_a_forbidden_event() {
+fn unsynced_watcher_is_canceled_only_for_forbidden_event() {
     for (key, expected) in [("open", (2, "")), ("secret", (0, "denied"))] {
         let mut server = Server::new();
         let stream = server.open();

@@ -19,7 +19,7 @@ fn open_with_watchers(server: &Server, requests: &[WatchCreateRequest]) -> Strea
 }
 
 #[test]
-fn requests_during_the_catch_up_share_one_response_after_the_last_watcher() {
+fn requests_during_catch_up_share_one_response_once_all_are_synced() {
     let mut server = Server::new();
     for key in ["a", "b", "a"] {
         server.put(key, "v");
@@ -36,7 +36,7 @@ fn requests_during_the_catch_up_share_one_response_after_the_last_watcher() {
 }
 
 #[test]
-fn a_request_is_answered_when_the_watcher_that_delays_it_is_canceled() {
+fn pending_request_is_answered_when_unsynced_watcher_is_canceled() {
     let server = Server::new();
     server.put("a", "v");
     let stream = open_with_watchers(&server, &[watch_key("a"), from(2, watch_key("a"))]);
@@ -46,7 +46,7 @@ fn a_request_is_answered_when_the_watcher_that_delays_it_is_canceled() {
 }
 
 #[test]
-fn a_waiting_request_gets_no_response_if_the_events_are_compacted() {
+fn pending_request_is_dropped_when_events_are_compacted() {
     let mut server = Server::new();
     server.put("a", "v");
     let stream = open_with_watchers(&server, &[from(2, watch_key("a"))]);
@@ -57,7 +57,7 @@ fn a_waiting_request_gets_no_response_if_the_events_are_compacted() {
 }
 
 #[test]
-fn a_waiting_request_gets_no_response_beside_a_watcher_of_the_future() {
+fn pending_request_is_dropped_when_stream_has_future_watcher() {
     let mut server = Server::new();
     server.put("a", "v");
     let stream = open_with_watchers(&server, &[from(2, watch_key("a")), from(3, watch_key("b"))]);
@@ -68,7 +68,7 @@ fn a_waiting_request_gets_no_response_beside_a_watcher_of_the_future() {
 }
 
 #[test]
-fn only_watchers_that_asked_and_are_up_to_date_are_notified_and_only_once() {
+fn only_synced_subscribers_are_notified_and_only_once() {
     let server = Server::new();
     server.put("old", "v");
     let no_puts = WatchCreateRequest { filters: vec![FilterType::Noput as i32], ..notified("a") };
@@ -93,7 +93,7 @@ fn only_watchers_that_asked_and_are_up_to_date_are_notified_and_only_once() {
 }
 
 #[test]
-fn the_response_to_a_request_is_not_repeated_as_a_notification() {
+fn progress_response_is_not_repeated_as_notification() {
     let server = Server::new();
     let stream = open_with_watchers(&server, &[notified("a")]);
     server.put("other", "v");
@@ -103,7 +103,7 @@ fn the_response_to_a_request_is_not_repeated_as_a_notification() {
 }
 
 #[test]
-fn no_progress_passes_an_event_that_the_user_may_not_read() {
+fn progress_never_skips_past_forbidden_event() {
     let mut server = Server::new();
     let synced = open_with_watchers(&server, &[notified("b")]);
     let lagging = open_with_watchers(&server, &[from(server.put("a", "v"), notified("a"))]);
@@ -119,7 +119,7 @@ fn no_progress_passes_an_event_that_the_user_may_not_read() {
 }
 
 #[test]
-fn a_waiting_request_gets_no_response_directly_after_a_denial() {
+fn pending_request_is_dropped_after_permission_denial() {
     let mut server = Server::new();
     let lagging = from(server.put("a", "v"), watch_key("a"));
     let stream = open_with_watchers(&server, &[watch_key("b"), lagging]);
@@ -133,7 +133,7 @@ fn a_waiting_request_gets_no_response_directly_after_a_denial() {
 }
 
 #[test]
-fn only_a_small_stream_with_progress_notify_accepts_notifications() {
+fn only_small_stream_with_progress_notify_accepts_notifications() {
     let server = Server::new();
     let stream = open_with_watchers(&server, &[watch_key("a")]);
     assert!(!stream.accepts_notifications(2));
@@ -143,7 +143,7 @@ fn only_a_small_stream_with_progress_notify_accepts_notifications() {
 }
 
 #[test]
-fn a_task_that_waits_for_a_revision_is_woken_once_and_not_after_its_stream_has_ended() {
+fn poll_revision_wakes_once_and_not_after_stream_is_dropped() {
     let server = Server::new();
     let wakes_of_a_write = || {
         let records = server.past.commit(&[Op::Put("other".into(), "v".into())]);

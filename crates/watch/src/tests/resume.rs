@@ -58,7 +58,7 @@ fn only_watchers_whose_next_revision_is_compacted_are_canceled() {
 }
 
 #[test]
-fn an_unsynced_watcher_keeps_its_position() {
+fn unsynced_watcher_keeps_its_position() {
     let mut server = Server::new();
     let stream = server.watching(&from(server.put("k", "old"), watch_key("k")));
     server.put_without_notifying("k");
@@ -68,7 +68,7 @@ fn an_unsynced_watcher_keeps_its_position() {
 }
 
 #[test]
-fn a_store_that_is_behind_the_hub_closes_all_streams() {
+fn resume_at_older_revision_closes_all_streams() {
     let server = Server::new();
     let stream = server.watching(&watch_key("quiet"));
     let revision = server.put("k", "v");

@@ -45,7 +45,7 @@ impl Wake for WakeCounter {
 
 /// etcd issue 17529.
 #[test]
-fn a_stream_that_is_not_read_holds_bounded_memory_and_loses_nothing() {
+fn unread_stream_uses_bounded_memory_and_loses_no_events() {
     let mut server = Server::new();
     let stream = server.open_with(2_000);
     stream.create(&watch_key("a")).expect("the watcher is created");
@@ -62,7 +62,7 @@ fn a_stream_that_is_not_read_holds_bounded_memory_and_loses_nothing() {
 }
 
 #[test]
-fn values_before_a_change_count_as_memory_too() {
+fn prev_kv_counts_toward_outbox_limit() {
     let mut server = Server::new();
     let big = "x".repeat(10_000);
     for _ in 0..50 {
@@ -79,7 +79,7 @@ fn values_before_a_change_count_as_memory_too() {
 }
 
 #[test]
-fn many_values_from_before_are_read_by_the_catch_up_and_not_by_apply() {
+fn large_prev_kv_reads_are_deferred_from_apply_to_catch_up() {
     let mut server = Server::new();
     let keys: Vec<String> = (0..=PREV_KV_READS_MAX).map(|key| format!("a{key:04}")).collect();
     let write = |make: fn(String) -> Op| keys.iter().cloned().map(make).collect::<Vec<Op>>();
@@ -116,7 +116,7 @@ fn many_values_from_before_are_read_by_the_catch_up_and_not_by_apply() {
 }
 
 #[test]
-fn an_answer_larger_than_the_limit_still_gets_through() {
+fn response_larger_than_outbox_limit_is_delivered() {
     let mut server = Server::new();
     let stream = server.open_with(10);
     let big = "x".repeat(10_000);
@@ -130,7 +130,7 @@ fn an_answer_larger_than_the_limit_still_gets_through() {
 }
 
 #[test]
-fn watchers_of_other_streams_stay_in_sync_beside_a_slow_one() {
+fn slow_stream_does_not_delay_other_streams() {
     let server = Server::new();
     let slow = server.open_with(1);
     let fast = server.open();
@@ -148,7 +148,7 @@ fn watchers_of_other_streams_stay_in_sync_beside_a_slow_one() {
 }
 
 #[test]
-fn what_is_notified_while_a_round_reads_is_neither_lost_nor_doubled() {
+fn events_during_catch_up_are_neither_lost_nor_duplicated() {
     let mut server = Server::new();
     for value in ["2", "3"] {
         server.put("a", value);
@@ -174,7 +174,7 @@ fn what_is_notified_while_a_round_reads_is_neither_lost_nor_doubled() {
 }
 
 #[test]
-fn a_compaction_while_a_round_reads_cancels_instead_of_leaving_a_gap() {
+fn compaction_during_catch_up_cancels_instead_of_skipping_events() {
     let mut server = Server::new();
     for value in ["2", "3", "4"] {
         server.put("a", value);
@@ -196,7 +196,7 @@ fn a_compaction_while_a_round_reads_cancels_instead_of_leaving_a_gap() {
 }
 
 #[test]
-fn a_compaction_cancels_slow_watchers_that_are_below_it_and_no_others() {
+fn compaction_cancels_only_slow_watchers_below_compact_revision() {
     let mut server = Server::new();
     let stream = server.open_with(1);
     for key in ["a", "b", "c"] {
@@ -214,7 +214,7 @@ fn a_compaction_cancels_slow_watchers_that_are_below_it_and_no_others() {
 }
 
 #[test]
-fn a_watcher_canceled_or_dropped_while_a_round_reads_gets_nothing_more() {
+fn watcher_canceled_or_dropped_during_catch_up_gets_no_events() {
     let mut server = Server::new();
     server.put("a", "2");
     let kept = server.open();
@@ -246,7 +246,7 @@ fn a_watcher_canceled_or_dropped_while_a_round_reads_gets_nothing_more() {
 /// Covers etcd issues 16839 and 17529. A stream with many events must not block another stream, and a watcher must not
 /// block another watcher of the same stream.
 #[test]
-fn every_watcher_moves_on_while_others_never_catch_up() {
+fn catch_up_starves_no_watcher() {
     let mut server = Server::new();
     for value in 0..500 {
         server.put("busy", &value.to_string());
@@ -276,7 +276,7 @@ fn every_watcher_moves_on_while_others_never_catch_up() {
 }
 
 #[test]
-fn a_watcher_of_a_rare_key_does_not_wait_for_the_backlog_of_its_neighbour() {
+fn rare_key_watcher_does_not_wait_for_backlog_on_same_stream() {
     let mut server = Server::new();
     for value in 0..500 {
         server.put("busy", &value.to_string());
@@ -296,7 +296,7 @@ fn a_watcher_of_a_rare_key_does_not_wait_for_the_backlog_of_its_neighbour() {
 
 /// A synced watcher may fill the stream before each round.
 #[test]
-fn a_turn_brings_something_even_if_the_stream_has_filled_up_again() {
+fn catch_up_makes_progress_even_if_stream_is_full_again() {
     let mut server = Server::new();
     server.put("a", "2");
     let stream = server.open_with(500);
@@ -329,7 +329,7 @@ fn watchers_at_nearby_revisions_share_one_scan() {
 }
 
 #[test]
-fn a_round_keeps_to_its_budget_at_whole_revisions() {
+fn catch_up_budget_rounds_up_to_whole_revisions() {
     let mut server = Server::new();
     for value in 0..10 {
         let op = |key: &str| Op::Put(key.into(), value.to_string());
@@ -347,7 +347,7 @@ fn a_round_keeps_to_its_budget_at_whole_revisions() {
 }
 
 #[test]
-fn a_batch_wakes_each_waiting_stream_once() {
+fn batch_wakes_each_waiting_stream_once() {
     let server = Server::new();
     let count = Arc::new(WakeCounter::default());
     let waker = Waker::from(Arc::clone(&count));
@@ -375,7 +375,7 @@ fn a_batch_wakes_each_waiting_stream_once() {
 
 #[test]
 #[should_panic(expected = "revision 2 notified after 2")]
-fn a_revision_notified_twice_stops_the_process() {
+fn duplicate_revision_notification_panics() {
     let server = Server::new();
     let records = server.past.commit(&[Op::Put("a".into(), "2".into())]);
     for _ in 0..2 {
@@ -384,7 +384,7 @@ fn a_revision_notified_twice_stops_the_process() {
 }
 
 #[test]
-fn nobody_is_woken_by_keys_that_nobody_watches() {
+fn unwatched_keys_wake_no_streams() {
     let server = Server::new();
     let stream = server.open();
     stream.create(&watch_range("a", "c")).expect("the watcher is created");
@@ -411,7 +411,7 @@ fn requests_wait_while_the_outbox_is_full() {
 }
 
 #[test]
-fn closing_the_hub_ends_the_streams_and_the_catch_up() {
+fn closing_hub_ends_streams_and_catch_up() {
     let server = Server::new();
     let stream = server.open();
     stream.create(&watch_key("a")).expect("the watcher is created");
@@ -428,7 +428,7 @@ fn closing_the_hub_ends_the_streams_and_the_catch_up() {
 }
 
 #[test]
-fn a_store_that_cannot_be_read_leaves_the_watchers_where_they_were() {
+fn store_read_error_keeps_watcher_positions() {
     struct BrokenStore;
     impl EventStore for BrokenStore {
         fn compact_revision(&self) -> i64 {
@@ -457,7 +457,7 @@ fn a_store_that_cannot_be_read_leaves_the_watchers_where_they_were() {
 }
 
 #[test]
-fn the_record_that_a_restore_leaves_at_a_raised_revision_is_no_event() {
+fn revision_bump_record_produces_no_event() {
     struct BumpedStore(Apply);
     impl EventStore for BumpedStore {
         fn compact_revision(&self) -> i64 {
@@ -524,7 +524,7 @@ impl<F: FnOnce(&Apply) + Send> EventStore for StoreWithHook<F> {
 
 /// A round's output must be bounded, because its events are sent by the same threads that serve requests.
 #[test]
-fn a_round_gives_all_streams_together_no_more_than_its_share() {
+fn catch_up_round_respects_send_budget_across_streams() {
     let mut server = Server::new();
     let value = "x".repeat(1000);
     let last = 41;
@@ -552,7 +552,7 @@ fn a_round_gives_all_streams_together_no_more_than_its_share() {
 }
 
 #[test]
-fn a_watcher_that_falls_behind_a_compaction_of_the_same_batch_is_canceled() {
+fn slow_watcher_is_canceled_by_compaction_in_same_batch() {
     let mut server = Server::new();
     let slow = server.open_with(1);
     slow.create(&watch_key("a")).expect("the watcher is created");

@@ -77,7 +77,7 @@ fn read_all(stream: &Stream, piece_bytes: usize) -> io::Result<Vec<WatchResponse
 }
 
 #[test]
-fn answers_from_the_shelf_and_from_the_disk_equal_those_of_an_outbox() {
+fn spilled_responses_match_unspilled_responses() {
     for (fragment, piece_bytes) in [(false, 3), (true, 4096), (true, usize::MAX)] {
         let (mut server, space) = server(2);
         let request = WatchCreateRequest { fragment, ..watch_range("a", "z") };
@@ -95,7 +95,7 @@ fn answers_from_the_shelf_and_from_the_disk_equal_those_of_an_outbox() {
 }
 
 #[test]
-fn a_creation_that_passes_the_reserve_does_not_separate_fragments() {
+fn create_response_is_not_inserted_between_fragments() {
     let (mut server, _) = server(0);
     server.hub.set_reserve(1 << 20);
     let stream = server.hub.open_stream_with_spill(Limits { outbox_bytes: 10_000, ..LIMITS });
@@ -110,7 +110,7 @@ fn a_creation_that_passes_the_reserve_does_not_separate_fragments() {
 }
 
 #[test]
-fn many_clients_that_read_the_same_events_need_no_disk() {
+fn clients_reading_same_events_do_not_spill_to_disk() {
     let (mut server, space) = server(1);
     let streams = [(); 10].map(|()| watching(&server, &watch_range("a", "z")));
     for keys in [&["a"][..], &["a", "b", "c", "d", "e"], &["b", "c"]] {
@@ -121,7 +121,7 @@ fn many_clients_that_read_the_same_events_need_no_disk() {
 }
 
 #[test]
-fn with_a_full_disk_all_answers_stay_in_memory() {
+fn responses_stay_in_memory_when_disk_is_full() {
     let (mut server, _) = server(0);
     let streams = ["a", "b", "c", "d", "e", "f"].map(|key| {
         let stream = watching(&server, &watch_key(key));
@@ -132,7 +132,7 @@ fn with_a_full_disk_all_answers_stay_in_memory() {
 }
 
 #[test]
-fn previous_values_count_for_the_budget_of_a_round() {
+fn prev_kv_counts_toward_catch_up_budget() {
     let mut server = Server::new();
     let keys = ["a", "b", "c"];
     put_large(&mut server, &keys);

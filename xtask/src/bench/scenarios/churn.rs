@@ -71,19 +71,19 @@ mod tests {
     }
 
     #[test]
-    fn a_curve_that_goes_on_growing_has_no_plateau() {
+    fn growing_curve_has_no_plateau() {
         let growth = plateau(&curve(&[1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0, 8.0]), |s| s.memory);
         assert_eq!(growth.to_bits(), 2.0_f64.to_bits());
     }
 
     #[test]
-    fn one_that_goes_up_and_down_has() {
+    fn oscillating_curve_has_plateau() {
         let growth = plateau(&curve(&[1.0, 5.0, 9.0, 5.0, 9.0, 5.0, 9.0, 5.0]), |s| s.memory);
         assert_eq!(growth.to_bits(), 1.0_f64.to_bits());
     }
 
     #[test]
-    fn without_points_nothing_is_said() {
+    fn plateau_of_empty_curve_is_nan() {
         assert!(plateau(&[], |s| s.memory).is_nan());
     }
 }

@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_scenarios_and_groups_are_unique_but_for_a_group_of_one() {
+    fn scenario_and_multi_scenario_group_names_are_unique() {
         let mut names: Vec<&str> = all().map(|scenario| scenario.name).collect();
         let groups = GROUPS.iter().filter(|group| group.scenarios.len() > 1);
         names.extend(groups.map(|group| group.name));

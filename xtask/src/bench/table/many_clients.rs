@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn each_part_of_a_load_has_a_line_with_both_servers() {
+    fn each_load_part_has_one_line_with_both_servers() {
         let table = table(&[
             ("time of grants", 2.0, 4.0),
             ("time of checks", 1.0, 4.0),
@@ -136,14 +136,14 @@ mod tests {
     }
 
     #[test]
-    fn one_lost_event_and_a_long_wait_are_marked_and_counted() {
+    fn lost_events_and_slow_times_are_marked_and_counted() {
         let table = table(&[("time", 9.0, 4.0), ("lost", 1.0, 0.0)]);
         assert_eq!(missed(&table), 2);
         assert_eq!(lines(&table)[2].matches(MISSED_MARKER.trim()).count(), 2);
     }
 
     #[test]
-    fn an_etcd_that_lost_some_of_a_load_was_not_faster_for_it() {
+    fn time_is_not_compared_when_etcd_lost_operations() {
         let lost = [
             ("time of checks", 9.0, 1.0),
             ("lost of checks", 0.0, 7.0),

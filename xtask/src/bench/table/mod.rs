@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ratio_is_of_medians_and_the_spread_of_rounds() {
+    fn ratio_uses_medians_and_shows_per_round_spread() {
         let table = table(&[1.0, 3.0, 2.0], &[4.0, 4.0, 8.0]);
         let text = table.text();
         let row = text.lines().nth(1).unwrap();
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_without_a_figure_leaves_the_other_ones_and_judges_nothing() {
+    fn failed_server_keeps_other_results_and_gives_no_verdict() {
         let mut table = table(&[1.0], &[]);
         table.fail("put", 1, "gone");
         let text = table.text();
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_that_was_saved_is_drawn_again_as_it_was() {
+    fn table_round_trips_through_json() {
         let scenario = Scenario::named("put-100").unwrap();
         let mut table = Table::new(true, "words".to_owned());
         for value in [26.0, 28.5] {
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_figure_of_the_second_server_alone_stays_with_its_scenario() {
+    fn figure_from_one_server_is_grouped_with_its_scenario() {
         let mut table = table(&[1.0], &[4.0]);
         let figure = |name: &str| vec![Figure { name: name.to_owned(), unit: "", value: 1.0 }];
         table.add(Scenario::named("get").unwrap(), 1, figure("p99"));
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn the_median_of_two_is_their_mean() {
+    fn median_of_two_values_is_their_mean() {
         assert_eq!(median(&[4.0, 1.0]).to_bits(), 2.5_f64.to_bits());
     }
 }

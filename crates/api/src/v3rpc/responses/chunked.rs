@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_client_keeps_its_share_only_while_nobody_waits() {
+    fn slow_client_keeps_its_memory_permit_only_while_uncontended() {
         run(async {
             let pool = MemoryPool::new(1);
             let (pieces, from) = mpsc::channel(1);
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_ends_too_soon_is_an_error() {
+    fn truncated_message_is_an_error() {
         run(async {
             let memory = Memory::new(etched_system::Budgets::default());
             let response = message(&memory, |to| async move {
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn what_sends_ends_with_the_client() {
+    fn sender_task_is_dropped_when_the_client_disconnects() {
         run(async {
             let alive = Arc::new(());
             let held = Arc::clone(&alive);

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
-    async fn a_slow_commit_is_waited_for_unless_the_disk_may_be_full() {
+    async fn slow_commit_times_out_only_if_the_disk_may_be_full() {
         let timeout = Duration::from_secs(7);
         let slow = || tokio::time::sleep(10 * timeout);
         assert!(timeout_if_disk_full(slow(), timeout, || false).await.is_ok());

@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
-    async fn a_client_that_takes_a_little_now_and_then_is_given_up_after_a_quarter_of_an_hour() {
+    async fn trickling_client_is_disconnected_after_the_stall_budget() {
         let local = LocalSet::new();
         let seldom = local.run_until(taken(|_| IDLE_TIMEOUT - Duration::from_secs(1)));
         let (count, lasted) = seldom.await;
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
-    async fn a_client_behind_a_slow_link_gets_all_of_a_large_snapshot() {
+    async fn client_on_a_slow_link_receives_the_whole_snapshot() {
         let local = LocalSet::new();
         // Clients that average 10 MB/s, either evenly or in bursts with long pauses.
         let even = local.run_until(taken(|_| Duration::from_millis(26)));

@@ -115,7 +115,7 @@ fn assert_no_transfer(scenario: Scenario) {
 }
 
 #[test]
-fn a_useless_leader_gives_up_once_and_within_eight_seconds() {
+fn degraded_leader_transfers_leadership_once_within_eight_seconds() {
     for (scenario, reason) in
         [(STARVING, TransferReason::Starved), (WRONG_MTU, TransferReason::LosesLargePackets)]
     {
@@ -128,12 +128,12 @@ fn a_useless_leader_gives_up_once_and_within_eight_seconds() {
 }
 
 #[test]
-fn members_without_trouble_send_no_probes() {
+fn healthy_members_send_no_probes() {
     assert_eq!(Simulation::new().probes, 0);
 }
 
 #[test]
-fn the_leader_stays_unless_another_member_is_far_less_starved() {
+fn leader_stays_unless_another_member_is_far_less_starved() {
     assert_no_transfer(Scenario { period: |_, _| 400, ..HEALTHY });
     assert_no_transfer(Scenario { period: |id, _| if id == 0 { 200 } else { 120 }, ..HEALTHY });
     assert_no_transfer(Scenario { period: |id, _| if id == 0 { 900 } else { 140 }, ..HEALTHY });
@@ -142,7 +142,7 @@ fn the_leader_stays_unless_another_member_is_far_less_starved() {
 }
 
 #[test]
-fn pauses_and_short_troubles_are_no_reason() {
+fn pauses_and_brief_problems_cause_no_transfer() {
     let paused = Scenario { period: |id, _| if id == 0 { u64::MAX } else { 100 }, ..HEALTHY };
     for (scenario, seconds) in [(paused, 3), (paused, 30), (STARVING, 3), (WRONG_MTU, 2)] {
         let mut simulation = Simulation::new();
@@ -154,7 +154,7 @@ fn pauses_and_short_troubles_are_no_reason() {
 }
 
 #[test]
-fn the_leader_stays_if_its_links_are_not_what_stops_the_entries() {
+fn leader_stays_if_its_links_are_not_the_cause_of_a_stall() {
     assert_no_transfer(Scenario { is_stuck: true, ..HEALTHY });
     assert_no_transfer(Scenario {
         link: |from, to| PROBE_SUCCEEDS.filter(|_| from != 2 && to != 2),
@@ -167,7 +167,7 @@ fn the_leader_stays_if_its_links_are_not_what_stops_the_entries() {
 }
 
 #[test]
-fn the_leader_stays_if_its_links_are_full_or_those_of_the_others_are_bad_too() {
+fn leader_stays_if_its_links_are_congested_or_other_links_are_also_bad() {
     assert_no_transfer(Scenario { round_trip: ms(900), ..WRONG_MTU });
     for scenario in [STARVING, WRONG_MTU] {
         assert_no_transfer(Scenario { link: |_, _| None, ..scenario });
@@ -180,7 +180,7 @@ fn the_leader_stays_if_its_links_are_full_or_those_of_the_others_are_bad_too() {
 }
 
 #[test]
-fn a_member_that_is_unwilling_or_behind_makes_no_offer() {
+fn unwilling_or_lagging_follower_does_not_offer_to_lead() {
     for scenario in [STARVING, WRONG_MTU] {
         assert_no_transfer(Scenario {
             follower: |follower| follower.is_willing = false,
@@ -195,7 +195,7 @@ fn a_member_that_is_unwilling_or_behind_makes_no_offer() {
 }
 
 #[test]
-fn trouble_that_follows_the_leadership_does_not_pass_it_around() {
+fn load_that_follows_the_leader_causes_only_one_transfer() {
     let busy = Scenario { period: |id, leader| if id == leader { 400 } else { 100 }, ..HEALTHY };
     let mut simulation = Simulation::new();
     assert_eq!(simulation.run(busy, 500).len(), 1);
@@ -205,7 +205,7 @@ fn trouble_that_follows_the_leadership_does_not_pass_it_around() {
 }
 
 #[test]
-fn the_leadership_does_not_return_within_a_minute() {
+fn leadership_does_not_return_within_a_minute() {
     let mut simulation = Simulation::new();
     assert_eq!(simulation.run(STARVING, 8).len(), 1);
     assert_eq!(simulation.run(HEALTHY, 10), []);
@@ -215,7 +215,7 @@ fn the_leadership_does_not_return_within_a_minute() {
 }
 
 #[test]
-fn a_failed_transfer_is_repeated_once_a_minute() {
+fn failed_transfer_is_retried_once_a_minute() {
     let mut simulation = Simulation { transfers_work: false, ..Simulation::new() };
     assert_eq!(simulation.run(STARVING, 150).len(), 3);
 }

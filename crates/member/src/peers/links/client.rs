@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_question_is_answered_by_the_first_member_that_is_there() {
+    fn request_any_uses_the_first_reachable_url() {
         run(async {
             // This socket reserves the port, so that no other process can listen on it.
             let deaf = TcpSocket::new_v4().expect("a socket");
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_does_not_wait_for_the_requests_of_another_in_its_process() {
+    fn peer_clients_have_separate_in_flight_limits() {
         run(async {
             let busy = PeerClient::default();
             let other = PeerClient::default();
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn who_cannot_be_asked_is_an_error() {
+    fn invalid_or_missing_url_fails_the_request() {
         run(async {
             let peer_client = PeerClient::default();
             for url in ["", "http:/x", "ftp://127.0.0.1:1", "http://127.0.0.1"] {

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everything_put_in_comes_out_once_and_in_order_for_each_producer() {
+    fn events_are_delivered_once_and_in_order_per_producer() {
         let inbox = Arc::new(Inbox::new());
         let producers: Vec<_> = (0..4)
             .map(|producer| {
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_inbox_drops_what_waits_and_what_comes() {
+    fn closed_inbox_drops_queued_and_new_events() {
         let inbox = Inbox::new();
         let event = Arc::new(());
         inbox.push(Arc::clone(&event));
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deadline_ends_the_wait() {
+    fn wait_returns_at_the_deadline() {
         let inbox = Inbox::<u8>::new();
         inbox.wait(Some(Instant::now()));
         assert!(inbox.is_empty());

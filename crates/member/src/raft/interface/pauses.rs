@@ -49,7 +49,7 @@ mod tests {
     const LIMIT: Duration = Duration::from_millis(500);
 
     #[test]
-    fn a_pause_counts_before_the_next_tick_and_for_a_short_time_after_it() {
+    fn pause_is_detected_until_shortly_after_the_next_tick() {
         let detector = PauseDetector::default();
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_as_a_single_member_is_not_a_pause() {
+    fn tick_gap_after_a_reset_is_not_a_pause() {
         let detector = PauseDetector::default();
         let start = Instant::now();
         detector.record_tick(start, LIMIT / 5, LIMIT);

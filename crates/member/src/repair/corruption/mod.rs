@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_may_still_compact_is_asked_for_a_while_and_after_the_next_compaction() {
+    fn wait_for_a_missing_compaction_hash_times_out_per_revision() {
         let mut progress = CompactionProgress::default();
         let start = Instant::now();
         let soon = start + COMPACTION_HASH_TIMEOUT / 2;
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_that_contradict_each_other_raise_corrupt_and_then_nobody_writes() {
+    fn contradicting_hashes_raise_a_corrupt_alarm_that_rejects_writes() {
         let disk = SimDisk::new();
         let booted = testing::start_as(&disk, testing::config()).expect("a fresh member");
         testing::with_member(booted, async |member, _| {
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_that_meets_damage_ends_the_member_at_once() {
+    fn periodic_check_stops_the_member_on_a_damaged_database() {
         const DB: &str = "/data/member/snap/db";
         let disk = SimDisk::new();
         let config = Config {

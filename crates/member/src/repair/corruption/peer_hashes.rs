@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_that_is_kept_is_told_while_all_turns_are_taken() {
+    fn cached_compaction_hash_is_served_without_a_permit() {
         let disk = SimDisk::new();
         let booted = testing::start_as(&disk, testing::config()).expect("a fresh member");
         testing::with_member(booted, async |member, _| {
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_and_hangs_up_leaves_its_turn_to_the_thread_that_still_works() {
+    fn cancelled_request_holds_its_permit_until_the_worker_finishes() {
         let disk = SimDisk::new();
         let booted = testing::start_as(&disk, testing::config()).expect("a fresh member");
         testing::with_member(booted, async |member, _| {
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_in_etcds_json_is_read() {
+    fn etcd_json_hash_response_is_parsed() {
         let body = r#"{"header":{"revision":9},"hash":4294967295,"compact_revision":-1,"hash_revision":5}"#;
         let hashed = PeerHash { hash: u32::MAX, compact_revision: -1, current: 9 };
         assert_eq!(parse_response(&response(200, body), 5), Ok(hashed));
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_says_nothing_of_the_revision_is_none() {
+    fn invalid_or_error_hash_response_maps_to_its_error() {
         let other = r#"{"header":{"revision":9},"hash":1,"hash_revision":6}"#;
         let large = r#"{"header":{"revision":9},"hash":4294967296,"hash_revision":5}"#;
         for response in [

@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn two_hashes_of_one_history_that_differ_are_a_contradiction() {
+    fn hashes_contradict_only_at_equal_revision_and_compact_revision() {
         assert!(contradict(&hash(1), &hash(2)));
         assert!(!contradict(&hash(1), &hash(1)));
         assert!(!contradict(&hash(1), &KvHash { revision: 10, ..hash(2) }), "a write between");
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_periodic_check_accuses_whom_etcd_would() {
+    fn periodic_check_finds_the_same_corrupt_member_as_etcd() {
         let silent = result(2, Err(PeerHashError::Future));
         for (why, responses, expected) in [
             ("equal hashes", vec![result(2, Ok((1, 5, 9))), result(3, Ok((1, 5, 8)))], None),
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn where_no_key_existed_no_hash_accuses() {
+    fn hashes_are_not_compared_without_live_keys() {
         let own = LocalHashes { comparable: false, ..own() };
         let other = [result(2, Ok((2, 5, 9)))];
         assert_eq!(find_corrupt_member(&own, &other), None);
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_is_refused_for_another_hash_above_the_same_compact_revision_only() {
+    fn initial_check_fails_only_on_a_hash_mismatch_at_the_same_compact_revision() {
         assert!(!is_inconsistent(
             &own(),
             &[result(2, Ok((1, 5, 20))), result(3, Err(PeerHashError::Future))]
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_compaction_those_outside_the_majority_are_corrupt() {
+    fn compaction_hash_check_reports_members_outside_the_majority() {
         let two = result(2, Ok((1, 5, 20)));
         let three = result(3, Ok((1, 5, 9)));
         let bad = result(3, Ok((2, 5, 9)));

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_is_apart_from_the_first_different_request_until_it_connects_with_another_log() {
+    fn peer_is_forked_from_the_first_differing_entry_until_it_reconnects() {
         let forks = Forks::default();
         let mut own = LogHistory::default();
         own.record(4, 2, None);

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_one_log_never_contradict_each_other() {
+    fn histories_of_the_same_log_never_contradict() {
         let mut rng = Rng::new(1);
         for _ in 0..200 {
             let length = 1 + rng.below_u64(6);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_fork_shows_from_both_sides() {
+    fn every_kind_of_fork_is_detected_from_both_sides() {
         let old = LogHistory {
             origin: Some(1),
             served: vec![7],
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn saved_facts_of_another_log_are_dropped() {
+    fn truncation_drops_the_origin_of_a_different_log() {
         let saved = LogHistory { origin: Some(1), ..history_with(&[(2, 1), (2, 2), (4, 3)]) };
         for (index, term, origin) in [(3, 1, None), (5, 3, None), (5, 2, Some(1))] {
             let mut history = saved.clone();

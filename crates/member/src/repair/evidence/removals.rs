@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_removal_at_a_url_decides_whether_it_may_return() {
+    fn last_removal_of_a_url_decides_whether_it_may_rejoin() {
         let removals =
             removals_with(&[("a", None), ("a", Some(true)), ("b", Some(true)), ("b", None)]);
         let may = ["a", "b", "c"].map(|url| removals.check_rejoin(&[url.to_owned()]).is_ok());
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_logs_never_reach_a_quorum_within_a_day() {
+    fn replacement_is_rejected_if_too_many_voters_lost_their_log_within_a_day() {
         let urls = ["b", "c", "d", "e"].map(|url| vec![url.to_owned()]);
         let others: Vec<&[String]> = urls.iter().map(Vec::as_slice).collect();
         let lost = Some(true);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn one_member_is_replaced_five_times_a_day() {
+    fn member_is_replaced_at_most_five_times_a_day() {
         let may = |count, now| {
             removals_with(&vec![("a", Some(false)); count])
                 .check_frequency(1, &["a".to_owned()], now)

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_that_began_at_different_indexes_have_the_same_hash_of_a_range() {
+    fn range_hash_is_independent_of_the_start_index() {
         let [early, late] = [3, 6].map(|first| {
             let mut hashes = RollingHashes::default();
             hashes.restart_at(first, [first as u32, 0]);

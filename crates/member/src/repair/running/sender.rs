@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_the_host_of_a_url_passes_as_its_address() {
+    async fn sender_address_must_match_the_peer_url_host() {
         for (url, from, passes) in [
             ("https://192.0.2.1:2380", "::ffff:192.0.2.1", true),
             ("https://192.0.2.1:2380", "192.0.2.2", false),

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_quorum_of_voters_decides_and_only_former_agreement_repairs() {
+    fn tally_needs_a_voter_quorum_and_prior_agreement_to_report_divergence() {
         use HashVoteOutcome::{Agreed, Diverged, Outvoted, Split, Unknown};
         for (hashes, agreed, wanted) in [
             (&[(1, 7), (2, 7), (3, 8)][..], 3, Agreed),

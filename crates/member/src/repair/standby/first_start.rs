@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_without_data_forms_a_cluster_only_if_there_surely_are_no_data() {
+    fn empty_member_bootstraps_only_if_no_peer_can_have_data() {
         use ClusterState::{Existing, New};
         let standby = |damage: Option<&str>| {
             Ok(Status::Standby(Standby { damage: damage.map(str::to_owned), ..Standby::default() }))

@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn all_members_of_a_new_cluster_begin_with_the_same_entries() {
+    fn new_cluster_members_compute_the_same_ids_as_etcd() {
         let a = InitialCluster::for_new_cluster(&config("a"));
         let b = InitialCluster::for_new_cluster(&config("b"));
         let a = a.expect("a cluster");
@@ -213,7 +213,7 @@ mod tests {
     const MEMBERS: [&str; 3] = ["628170c800dbcee", "9e737febb6b99eee", "ddd67b312462fd7b"];
 
     #[test]
-    fn a_member_that_joins_has_the_id_that_it_was_added_with() {
+    fn joining_member_uses_the_id_assigned_by_member_add() {
         let configured = config("b");
         let known = [
             (7, "http://localhost:22380"),
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_in_the_cluster_does_not_join_it() {
+    fn join_fails_if_the_peer_urls_do_not_match_the_cluster() {
         let refused = |known: &[(u64, &str)]| {
             InitialCluster::for_existing_cluster(&config("b"), there(known))
                 .expect_err("not there")
@@ -247,13 +247,13 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_is_in_no_cluster_is_refused() {
+    fn name_missing_from_the_initial_cluster_is_rejected() {
         let refused = InitialCluster::for_new_cluster(&config("d")).expect_err("no d").to_string();
         assert_eq!(refused, "couldn't find local name \"d\" in the initial cluster configuration");
     }
 
     #[test]
-    fn a_forced_new_cluster_has_this_member_alone_and_all_that_was_committed() {
+    fn force_new_cluster_removes_all_other_members() {
         let disk = SimDisk::new();
         let with_others = Config { data_dir: "/data".into(), ..config("b") };
         let booted = testing::start_as(&disk, with_others.clone()).expect("a first start");

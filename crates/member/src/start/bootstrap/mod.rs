@@ -581,14 +581,14 @@ mod tests {
     use crate::testing::{config, open_member, propose, start_as, with_member};
 
     #[test]
-    fn the_size_of_the_file_is_known_before_its_first_commit() {
+    fn file_size_is_known_before_the_first_commit() {
         let booted = start_as(&SimDisk::new(), config()).expect("a fresh member");
         assert!(booted.state.store.file_sizes.for_quota() > 0);
     }
 
     /// This models two members whose ids share 16 bits, or one member whose clock was set back.
     #[test]
-    fn starts_at_the_same_time_make_ids_that_are_far_apart() {
+    fn simultaneous_starts_generate_distant_request_and_lease_ids() {
         let [first, second] = [SimDisk::new(), SimDisk::new()].map(|disk| {
             let open = |path: &Path, options| disk.open_store(path, options);
             let process = Environment {
@@ -608,7 +608,7 @@ mod tests {
     /// The mark was written when a snapshot arrived. A crash lost the snapshot, and later the leader sent the entries
     /// instead.
     #[test]
-    fn a_mark_whose_snapshot_is_gone_is_no_place_to_start_from_when_the_log_has_passed_it() {
+    fn start_skips_a_wal_snapshot_record_whose_snapshot_is_missing() {
         let disk = SimDisk::new();
         let member = || {
             // With this setting, only a defragmentation advances the store's checkpoint, and it writes no snapshot
@@ -643,7 +643,7 @@ mod tests {
 
     /// The hard state on disk marks only the second-to-last entry as committed.
     #[test]
-    fn the_last_write_of_a_lone_member_that_was_killed_stays_when_it_is_forced() {
+    fn force_new_cluster_keeps_the_last_write_of_a_killed_single_member() {
         let disk = SimDisk::new();
         let unflushed = Config { commit_bytes: usize::MAX, ..config() };
         with_member(start_as(&disk, unflushed).expect("an empty disk"), async |member, _| {
@@ -659,7 +659,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_member_cannot_be_forced_to_go_on_and_loses_nothing_by_the_attempt() {
+    fn force_new_cluster_is_rejected_repeatedly_on_a_removed_member() {
         let disk = SimDisk::new();
         let dir = Path::new("/data/member/wal");
         disk.create_dir(Path::new("/data/member/snap")).expect("a working disk");
@@ -684,7 +684,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_whose_commit_index_was_torn_off_is_at_most_one_change_behind_its_log() {
+    fn start_with_a_stale_commit_index_applies_all_but_the_last_conf_change() {
         let disk = SimDisk::new();
         let dir = Path::new("/data/member/wal");
         disk.create_dir(Path::new("/data/member/snap")).expect("a working disk");
@@ -716,7 +716,7 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_that_is_forced_to_go_on_alone_is_a_voter_first() {
+    fn force_new_cluster_promotes_a_learner_to_voter() {
         let disk = SimDisk::new();
         let dir = Path::new("/data/member/wal");
         disk.create_dir(Path::new("/data/member/snap")).expect("a working disk");

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_for_others_begins_after_the_last_version_above_the_clusters() {
+    fn log_is_trimmed_through_the_last_version_above_the_cluster_version() {
         assert_eq!(left(&["", "3.6.0", "", "3.7.0", ""], 5), ((0, 0), vec![1, 2, 3, 4, 5]));
         assert_eq!(left(&["", "3.8.0", "", "3.7.0", ""], 5), ((2, 2), vec![3, 4, 5]));
         assert_eq!(left(&["3.7.0", "", "3.6.0", ""], 4), ((1, 2), vec![2, 3, 4]));
@@ -126,13 +126,13 @@ mod tests {
     }
 
     #[test]
-    fn the_log_for_others_begins_after_the_last_request_of_the_old_api() {
+    fn log_is_trimmed_through_the_last_v2_request() {
         assert_eq!(left(&["", OLD, "", OLD, ""], 5), ((4, 2), vec![5]));
         assert_eq!(left(&[OLD, "3.8.0", "3.7.0", ""], 4), ((2, 2), vec![3, 4]));
     }
 
     #[test]
-    fn the_log_for_others_begins_after_a_learner_that_came_beside_another() {
+    fn log_is_trimmed_through_the_addition_of_a_second_learner() {
         let change = |kind, node_id, context| ConfChange { id: 0, kind, node_id, context }.encode();
         let add = |id: u64, host: &str| {
             let member = format!(r#"{{"id":{id},"peerURLs":["http://{host}"],"isLearner":true}}"#);
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_the_store_does_not_have_stay() {
+    fn unapplied_entries_are_not_trimmed() {
         assert_eq!(left(&["3.7.0", "", "3.6.0"], 2), ((0, 0), vec![1, 2, 3]));
         assert_eq!(left(&["", OLD], 1), ((0, 0), vec![1, 2]));
     }

@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_others_work_if_one_has_a_leader_or_a_quorum_runs_without_objection() {
+    fn peers_count_as_working_with_a_leader_or_a_running_quorum() {
         let rows: [(&str, &[Voter], usize, Others); 13] = [
             ("healthy peers", &[HasLeader, HasLeader], 3, Work),
             ("only one healthy peer is reachable", &[HasLeader, Absent, Absent, Absent], 5, Work),
@@ -165,22 +165,22 @@ mod tests {
     }
 
     #[test]
-    fn a_lone_survivor_is_visible_at_once_and_stays_so_while_it_joins() {
+    fn lone_survivor_is_visible_at_once_and_while_joining() {
         assert_eq!(timeline(&[&[TooFew, LackLeader], &[Work; 5], &[TooFew, Work]]), "vvvvvvvvv");
     }
 
     #[test]
-    fn a_member_hides_again_if_the_others_work_and_it_still_cannot_join() {
+    fn member_hides_again_if_peers_work_and_it_still_cannot_join() {
         assert_eq!(timeline(&[&[TooFew], &[Work; 7]]), "vvvvvv..");
     }
 
     #[test]
-    fn neither_an_election_among_the_others_nor_a_lost_round_reveals_a_member() {
+    fn brief_peer_election_or_failed_probe_keeps_the_member_hidden() {
         assert_eq!(timeline(&[&[LackLeader; 3], &[Work, TooFew, Work, LackLeader]]), ".......");
     }
 
     #[test]
-    fn a_member_becomes_visible_if_the_others_stop_working() {
+    fn member_becomes_visible_if_peers_stop_working() {
         assert_eq!(timeline(&[&[Work], &[TooFew; 7]]), "......vv");
         assert_eq!(timeline(&[&[LackLeader; 7]]), ".....vv");
     }

@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn only_another_voter_of_this_cluster_counts_at_a_peer_url() {
+    fn peer_url_status_counts_only_from_another_voter_of_the_cluster() {
         assert_eq!(answer(7, 2, true), Voter::HasLeader);
         assert_eq!(answer(7, 2, false), Voter::Leaderless);
         assert_eq!(answer(7, 3, true), Voter::HasLeader, "its successor");
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_metrics_of_the_voter_itself_count_at_a_client_url() {
+    fn client_url_metrics_count_only_with_the_expected_server_id() {
         let read = |id: &str, has_leader: u8| {
             let page = format!(
                 "etcd_server_has_leader {has_leader}\netcd_server_id{{server_id=\"{id}\"}} 1\n"
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_transaction_of_another_voter_of_this_cluster_counts() {
+    fn txn_response_counts_only_from_another_voter_of_the_cluster() {
         let member = |id| Member { id, is_learner: id == LEARNER, ..Member::default() };
         let members: Vec<_> = (1..=LEARNER).map(member).collect();
         let counts = |cluster_id, member_id| {
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shared_client_url_is_also_tried_at_the_hosts_of_the_voter() {
+    fn shared_client_url_is_also_tried_on_the_peer_hosts() {
         let member = |id| Member {
             id,
             peer_urls: vec![
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_counts_only_if_the_server_has_spoken_tls() {
+    fn only_a_tls_error_shows_that_the_voter_is_running() {
         use io::ErrorKind::{ConnectionRefused, ConnectionReset, InvalidData, UnexpectedEof};
         assert_eq!(read_error(&Error::Io(InvalidData.into())), Voter::Runs);
         for kind in [ConnectionRefused, ConnectionReset, UnexpectedEof] {

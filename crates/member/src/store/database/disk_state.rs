@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_writable_again_only_after_both_space_and_the_end_of_the_alarm() {
+    fn full_file_is_writable_again_only_with_space_and_a_disarmed_alarm() {
         let disk = DiskState::default();
         assert_eq!([(); 3].map(|()| disk.on_commit_no_space()), [Writable, Full, Exhausted]);
         disk.on_alarm_disarmed();
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_log_is_reported_once() {
+    fn full_wal_is_reported_once() {
         let disk = DiskState::default();
         let reports = [true, true, false, true].map(|is_full| disk.set_log_full(is_full));
         assert_eq!(reports, [true, false, false, true]);

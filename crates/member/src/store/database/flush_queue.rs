@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_for_a_commit_when_the_flusher_has_ended_is_not_left_waiting() {
+    fn commit_request_does_not_hang_after_the_flusher_stops() {
         let stopped = FlushQueue::new(1);
         stopped.stop();
         let (_, is_last) = stopped.next_step(None);
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_large_row_only_the_newest_value_waits() {
+    fn only_the_newest_value_of_a_large_row_is_queued() {
         let queue = FlushQueue::new(1);
         let row = |key: &'static str, length: usize| -> RowChange {
             (Table::AuthRoles, key.into(), Some(vec![1; length].into()))
@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_leaves_in_steps_of_bounded_size_each_whole_at_its_own_index() {
+    fn queue_is_flushed_in_bounded_steps_with_their_own_applied_index() {
         let queue = FlushQueue::new(2);
         (1..=7).for_each(|index| put(&queue, index));
         let mut asked = queue.commit_now();
@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn one_change_that_is_larger_than_a_step_is_a_step_of_its_own() {
+    fn oversized_change_is_flushed_in_its_own_step() {
         let queue = FlushQueue::new(0);
         (1..=3).for_each(|index| put(&queue, index));
         for index in 1..=3 {
@@ -500,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_while_a_slice_of_removals_failed_keeps_its_own_index() {
+    fn change_queued_during_a_failed_removal_step_keeps_its_applied_index() {
         let queue = FlushQueue::new(1);
         let (mut slice, _) = queue.next_step(Some(Instant::now()));
         slice.commit.applied = Applied { index: 3, term: 2 };

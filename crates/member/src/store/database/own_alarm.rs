@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_alarm_that_follows_a_proposal_of_the_member_is_its_own() {
+    fn alarm_counts_as_own_only_after_a_local_proposal() {
         let alarm = OwnAlarm::default();
         let now = Instant::now();
         assert!(!alarm.is_own(true, now), "a person raised it");

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn slices_ascend_and_the_last_one_brings_the_row_that_all_are_gone() {
+    fn slices_are_sorted_and_the_last_carries_the_finished_compaction_row() {
         let mut removals = RecordRemovals::default();
         let finished = (Table::Meta, Bytes::from_static(FINISHED_COMPACTION), None);
         let other = (Table::Meta, Bytes::from_static(b"other"), None);
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slice_that_was_put_back_comes_again_before_what_is_newer() {
+    fn requeued_slice_is_taken_before_newer_removals() {
         let mut removals = RecordRemovals::default();
         let mut rows = Vec::new();
         add(&mut removals, vec![at(5), at(3)], &mut vec![finish()]);
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_goes_until_the_sweep_is_through_or_has_brought_a_full_batch() {
+    fn removals_wait_for_the_sweep_to_finish_or_a_full_batch() {
         let mut removals = RecordRemovals::default();
         let mut rows = Vec::new();
         add(&mut removals, (1..BATCH_MAX as i64).map(at).collect(), &mut rows);
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_compaction_does_not_keep_an_earlier_one_from_its_end() {
+    fn later_compaction_does_not_delay_completion_of_an_earlier_one() {
         let mut removals = RecordRemovals::default();
         let mut rows = Vec::new();
         let (sender, _receiver) = tokio::sync::oneshot::channel();

@@ -94,7 +94,7 @@ fn burst(member: &mut Member, log: &[Bytes], committed: impl Fn(usize) -> usize)
 }
 
 #[test]
-fn missed_entries_get_into_the_log_only_as_fast_as_the_store_takes_them() {
+fn catch_up_entries_are_appended_only_as_fast_as_the_store_flushes() {
     let mut member = start(&volume(16 * MIB));
     let log = puts(0..16);
     assert_eq!(burst(&mut member, &log, |_| log.len()), 8);
@@ -106,7 +106,7 @@ fn missed_entries_get_into_the_log_only_as_fast_as_the_store_takes_them() {
 }
 
 #[test]
-fn a_follower_takes_more_entries_if_a_quorum_may_wait_or_its_disk_is_large() {
+fn catch_up_limit_is_relaxed_for_uncommitted_entries_or_a_large_disk() {
     let log = puts(0..34);
     assert_eq!(burst(&mut start(&volume(16 * MIB)), &log, |place| place), 33);
     assert_eq!(burst(&mut start(&volume(16 * MIB)), &log, |_| 0), 34);
@@ -114,7 +114,7 @@ fn a_follower_takes_more_entries_if_a_quorum_may_wait_or_its_disk_is_large() {
 }
 
 #[test]
-fn a_step_without_space_frees_the_log_that_was_kept_for_other_members() {
+fn flush_without_space_releases_the_wal_retained_for_peers() {
     let disk = SimDisk::new();
     let log = puts(0..9);
     let mut member = start(&disk);
@@ -169,7 +169,7 @@ fn store_until(member: &mut Member, done: impl Fn(&Member) -> bool) {
 }
 
 #[test]
-fn compactions_free_their_space_before_the_steps_that_need_it_also_after_a_crash() {
+fn compaction_frees_space_for_blocked_flushes_even_after_a_crash() {
     let log = rounds();
     let outcome = |mut member: Member| {
         store_until(&mut member, |member| {

@@ -198,7 +198,7 @@ mod tests {
     use crate::testing;
 
     #[test]
-    fn a_second_call_waits_for_the_copy_and_not_for_the_space_of_the_old_file() {
+    fn repeated_defragment_does_not_wait_for_readers_of_the_old_file() {
         let booted = testing::start_as(&SimDisk::new(), testing::config()).expect("a fresh member");
         testing::with_member(booted, async |member, _| {
             let reader = member.store.storage.view();
@@ -237,7 +237,7 @@ mod tests {
 
     /// etcd issue 14685.
     #[test]
-    fn a_crash_at_any_step_of_a_defragmentation_leaves_the_old_file_or_the_new_one() {
+    fn crash_during_defragment_leaves_the_old_or_the_new_file() {
         for loss in [Loss::Process, Loss::Unsynced, Loss::Torn(1), Loss::Torn(2)] {
             for crash_at in 0.. {
                 let disk = SimDisk::new();

@@ -63,7 +63,7 @@ fn removing(member: &MemberState) -> usize {
 }
 
 #[test]
-fn what_a_compaction_dropped_leaves_the_file_while_a_later_change_finds_no_space() {
+fn compacted_records_are_removed_while_a_later_change_lacks_space() {
     let disk = SimDisk::new();
     let mut member = start(&disk);
     put_many(&mut member, 1);
@@ -88,7 +88,7 @@ fn what_a_compaction_dropped_leaves_the_file_while_a_later_change_finds_no_space
 }
 
 #[test]
-fn a_member_that_hears_of_no_alarm_brings_all_of_its_log_into_a_full_file() {
+fn leaderless_member_flushes_its_whole_log_to_a_full_file_without_an_alarm() {
     let disk = SimDisk::new();
     let mut member = start(&disk);
     put_many(&mut member, 1);
@@ -104,7 +104,7 @@ fn a_member_that_hears_of_no_alarm_brings_all_of_its_log_into_a_full_file() {
 }
 
 #[test]
-fn space_that_comes_from_outside_is_seen_at_the_next_look() {
+fn externally_freed_space_is_detected_at_the_next_check() {
     let disk = SimDisk::new();
     let mut member = start(&disk);
     disk.set_store_free_bytes(Some(0));
@@ -120,7 +120,7 @@ fn space_that_comes_from_outside_is_seen_at_the_next_look() {
 }
 
 #[test]
-fn a_put_that_another_members_alarm_refuses_raises_no_alarm_for_this_member() {
+fn put_rejected_by_a_peer_alarm_raises_no_local_alarm() {
     use pb::alarm_request::AlarmAction;
     let mut member = start(&SimDisk::new());
     let alarm = |action: AlarmAction| pb::AlarmRequest {
@@ -140,7 +140,7 @@ fn a_put_that_another_members_alarm_refuses_raises_no_alarm_for_this_member() {
 }
 
 #[test]
-fn a_transaction_that_only_deletes_does_not_wait_for_a_full_disk() {
+fn delete_only_txn_is_not_blocked_by_a_full_disk() {
     let mut member = start(&SimDisk::new());
     put_many(&mut member, 1);
     let state = Arc::clone(&member.state);
@@ -154,7 +154,7 @@ fn a_transaction_that_only_deletes_does_not_wait_for_a_full_disk() {
 }
 
 #[test]
-fn a_deletion_whose_tombstones_find_no_space_is_refused_before_it_is_in_the_log() {
+fn delete_without_space_for_tombstones_is_rejected_before_proposal() {
     let disk = SimDisk::new();
     let mut member = start(&disk);
     put_many(&mut member, 1);
@@ -186,7 +186,7 @@ fn a_deletion_whose_tombstones_find_no_space_is_refused_before_it_is_in_the_log(
 }
 
 #[tokio::test(flavor = "current_thread", start_paused = true)]
-async fn a_commit_for_a_snapshot_waits_for_the_batch_that_readers_already_see() {
+async fn commit_now_waits_for_the_batch_visible_to_readers() {
     let mut member = start(&SimDisk::new());
     member.propose(RequestKind::DeleteRange, &all()).expect("a working disk");
     let state = &member.state;
@@ -214,7 +214,7 @@ fn put_noise(member: &mut SteppedMember<SimDisk>, seed: u64, key: usize, value: 
 }
 
 #[test]
-fn records_that_are_in_the_file_and_still_in_memory_count_once() {
+fn records_in_both_file_and_memory_are_counted_once() {
     let mut member = start(&SimDisk::new());
     let value = etched_sim::Rng::new(1).bytes(1_000_000).into();
     let put = pb::PutRequest { key: "k".into(), value, ..Default::default() };
@@ -239,7 +239,7 @@ fn records_that_are_in_the_file_and_still_in_memory_count_once() {
 }
 
 #[test]
-fn the_log_stays_whole_while_a_checkpoint_waits_for_space() {
+fn wal_is_retained_while_a_checkpoint_waits_for_space() {
     let disk = SimDisk::new();
     let mut member = start(&disk);
     disk.set_store_volume(1 << 30);
@@ -254,7 +254,7 @@ fn the_log_stays_whole_while_a_checkpoint_waits_for_space() {
 }
 
 #[test]
-fn an_index_that_would_be_too_large_is_not_written() {
+fn oversized_index_is_not_saved() {
     use crate::store::upkeep::index::{Job, run_job};
     let mut member = start(&SimDisk::new());
     put_noise(&mut member, 1, 8000, 8000);
@@ -267,7 +267,7 @@ fn an_index_that_would_be_too_large_is_not_written() {
 }
 
 #[test]
-fn a_second_learner_outlives_a_crash_and_a_start_with_a_lower_limit() {
+fn second_learner_survives_a_crash_and_restart_with_lower_max_learners() {
     let disk = SimDisk::new();
     let booted = testing::start_as(&disk, Config { max_learners: 2, ..testing::config() });
     let mut member = SteppedMember::new(booted.expect("an empty disk")).expect("a working disk");

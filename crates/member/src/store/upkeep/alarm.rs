@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_without_space_begins_the_wait_again() {
+    fn disarm_countdown_restarts_when_space_runs_out() {
         let mut countdown = Countdown::new();
         let now = Instant::now();
         assert!(!countdown.poll_elapsed(now, true));
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alarm_that_returns_at_once_lasts_longer_each_time() {
+    fn disarm_delay_doubles_if_the_alarm_recurs_without_progress() {
         let mut countdown = Countdown::new();
         let mut wait_after = |grown| {
             countdown.disarmed_at_bytes = Some(1000);

@@ -136,12 +136,12 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_nobody_compacts_warns_from_a_quarter_of_its_quota_on() {
+    fn uncompacted_store_warns_from_a_quarter_of_the_quota() {
         assert_eq!(warnings(|_| -1), [25, 38, 50, 63, 75, 88].map(|at| (at, 100 - at)));
     }
 
     #[test]
-    fn a_store_that_somebody_compacts_does_not_warn() {
+    fn regularly_compacted_store_does_not_warn() {
         assert_eq!(warnings(|minute| minute as i64 / 5), []);
     }
 }

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_store_gets_an_index_and_a_new_one_after_many_changes() {
+    fn index_is_saved_for_a_large_store_and_again_after_many_changes() {
         assert_eq!(
             [LARGE - 1, LARGE].map(|bytes| due_job(NONE, bytes, 1, |_| true)),
             [None, Some(Job::Save)]
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn an_index_is_removed_from_a_store_that_is_small_again_or_has_no_space_for_the_next_one() {
+    fn index_is_discarded_if_the_store_shrinks_or_space_is_short() {
         let of = |bytes| due_job(changed(0), bytes, 1, |_| true);
         assert_eq!([LARGE / 2, LARGE / 3].map(of), [None, Some(Job::Discard)]);
         assert_eq!(due_job(changed(LARGE), LARGE, 1, |bytes| bytes == 0), Some(Job::Discard));

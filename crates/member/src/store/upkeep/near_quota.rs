@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_final_bulk_deletion_is_compacted_during_nospace() {
+    fn final_bulk_deletion_is_compacted_during_nospace() {
         let mut model = Model::new(QUOTA, true);
         model.run(3600, |_| {});
         model.write(0, 90_000);
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_during_nospace_ends_when_there_is_space() {
+    fn compaction_during_nospace_stops_once_space_is_freed() {
         let mut model = Model::new(QUOTA, true);
         model.garbage.push((400, 50_000));
         assert_eq!(model.run(100, |_| {}), 1);
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_of_mostly_live_data_keeps_history_once_nospace_can_clear() {
+    fn mostly_live_store_keeps_history_once_nospace_can_clear() {
         let mut model = Model::new(QUOTA, true);
         model.garbage.push((400, 15_000));
         model.run(100, |_| {});
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn rounds_that_do_not_end_nospace_get_rarer() {
+    fn compactions_back_off_if_nospace_persists() {
         let mut model = Model::new(QUOTA, true);
         let delete_little = |model: &mut Model| model.write(1, 1);
         model.run(200, delete_little);
@@ -224,19 +224,19 @@ mod tests {
     }
 
     #[test]
-    fn an_alarm_compacts_nothing_while_the_quota_has_space() {
+    fn nospace_alarm_triggers_no_compaction_well_below_the_quota() {
         assert_eq!(Model::new(QUOTA / 2, true).run(100, |_| {}), 0);
     }
 
     #[test]
-    fn a_store_that_is_full_of_live_data_loses_one_quarter_of_its_history_once() {
+    fn store_full_of_live_data_compacts_a_quarter_of_its_history_once() {
         let mut model = Model::new(85_000, false);
         assert_eq!(model.run(3600, |model| model.write(1, 1)), 1);
         assert_eq!(model.sample.compact_revision, 251);
     }
 
     #[test]
-    fn a_growing_history_is_compacted_before_it_reaches_the_quota() {
+    fn growing_history_is_compacted_before_reaching_the_quota() {
         for live_bytes in [10_000, 75_000, 85_000] {
             let mut model = Model::new(live_bytes, false);
             model.run(3600, |model| {
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_step_is_repeated_after_a_backoff() {
+    fn failed_compaction_is_retried_after_a_backoff() {
         let mut model = Model::new(85_000, false);
         let revision = model.schedule.next_step(model.now, model.sample);
         model.schedule.back_off(model.now);

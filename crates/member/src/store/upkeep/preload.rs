@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_exceeds_the_cache_is_preloaded_only_if_its_records_are_small() {
+    fn file_larger_than_the_cache_is_preloaded_only_if_records_are_small() {
         assert!(is_useful(30 << 30, 500_000, 40 << 30));
         assert!(is_useful(30 << 30, 5_000_000, 16 << 30));
         assert!(!is_useful(30 << 30, 500_000, 16 << 30));

@@ -158,13 +158,13 @@ mod tests {
     }
 
     #[test]
-    fn members_copy_a_file_that_is_mostly_unused_one_after_the_other() {
+    fn automatic_defragmentation_is_staggered_across_members() {
         let at = |rank| due_at(&mut Schedule::new(), |_| Sample { rank, ..sizes(1000, 100) });
         assert_eq!([0, 1, 2].map(at), [10, 22, 34].map(Some));
     }
 
     #[test]
-    fn a_small_gain_is_worth_a_copy_only_near_the_quota() {
+    fn small_gain_triggers_defragmentation_only_near_the_quota() {
         assert_eq!(due_at(&mut Schedule::new(), |_| sizes(3, 0)), None);
         assert_eq!(due_at(&mut Schedule::new(), |_| sizes(140, 100)), None);
         let near = Sample { quota_bytes: Some(150 * MIB), ..sizes(140, 100) };
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn space_that_new_data_needs_soon_stays_in_the_file() {
+    fn fast_growing_store_is_not_defragmented() {
         assert_eq!(due_at(&mut Schedule::new(), |at| sizes(500, 100 + at)), None);
         assert_eq!(due_at(&mut Schedule::new(), |at| sizes(500, 100 + at % 4 * 20)), None);
         assert_eq!(due_at(&mut Schedule::new(), |at| sizes(500, 100 + at / 5)), Some(10));

@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_endpoint_ranks_below_a_voter_that_waits_for_an_election() {
+    async fn silent_endpoint_ranks_below_a_leaderless_voter() {
         let silent_sockets = RefCell::new(Vec::new());
         let dialer: Dialer = Box::new(move |_| {
             let (local, remote) = tokio::io::duplex(1 << 16);
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_ranks_below_a_voter_that_waits_for_an_election() {
+    fn learner_ranks_below_a_leaderless_voter() {
         assert!(health_after(LEARNER) < health_after(NO_LEADER));
         assert!(health_after(NO_LEADER) < health_after("unknown service grpc.health.v1.Health"));
     }

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_gets_the_number_of_another_watcher() {
+    fn response_watch_id_can_be_rewritten() {
         for (from, to) in [(0, 7), (7, 0), (1 << 40, -1), (3, 4)] {
             let response = read(&watch_response(from, &[5, 8]), "");
             assert_eq!((response.watch_id, response.events), (from, Some((5, 8))));
@@ -201,20 +201,20 @@ mod tests {
     }
 
     #[test]
-    fn events_before_a_revision_can_be_left_out() {
+    fn events_before_a_revision_can_be_filtered_out() {
         let response = read(&watch_response(0, &[5, 8, 8]), "");
         assert_eq!(WatchResponse::decode(response.since(6)), Ok(watch_response(0, &[8, 8])));
     }
 
     #[test]
-    fn keys_lose_the_namespace() {
+    fn namespace_is_stripped_from_event_keys() {
         let response = read(&watch_response(0, &[5]), "n/");
         let decoded = WatchResponse::decode(response.rest).expect("a response");
         assert_eq!(decoded.events[0].kv.as_ref().expect("a pair").key, "k");
     }
 
     #[test]
-    fn damaged_answers_are_refused() {
+    fn malformed_responses_are_rejected() {
         let message = watch_response(3, &[5, 8]).encode_to_vec();
         for length in 1..message.len() {
             let part = Bytes::copy_from_slice(&message[..length]);

@@ -60,7 +60,7 @@ fn sent_revisions(response: &mut ResponseReceiver) -> Vec<(i64, i64)> {
 }
 
 #[test]
-fn the_lowest_progress_of_all_streams_counts() {
+fn progress_is_the_lowest_revision_of_all_streams() {
     let (outlet, mut response) = outlet();
     let watchers = vec![
         watcher(1, 900, EventSource::Shared, &outlet),
@@ -76,7 +76,7 @@ fn the_lowest_progress_of_all_streams_counts() {
 }
 
 #[test]
-fn a_watcher_is_not_told_of_less_progress_than_its_events_show() {
+fn progress_is_not_sent_below_the_last_event_of_a_watcher() {
     let (outlet, mut response) = outlet();
     let watchers = vec![
         watcher(1, 900, EventSource::Shared, &outlet),
@@ -89,7 +89,7 @@ fn a_watcher_is_not_told_of_less_progress_than_its_events_show() {
 }
 
 #[test]
-fn progress_waits_for_a_watcher_that_is_between_two_streams() {
+fn progress_waits_for_a_watcher_moving_between_streams() {
     let (outlet, mut response) = outlet();
     let moves = Rc::new(Cell::new(0));
     let late = watcher(1, 900, EventSource::Own(0), &outlet);
@@ -103,7 +103,7 @@ fn progress_waits_for_a_watcher_that_is_between_two_streams() {
 }
 
 #[test]
-fn a_member_that_leaves_its_group_continues_where_the_shared_watch_began() {
+fn watcher_leaving_its_group_resumes_at_the_start_of_the_shared_watch() {
     let (outlet, _response) = outlet();
     let group = Group::new(GroupKey::default());
     group.enter();

@@ -108,7 +108,7 @@ fn crash_case(before: &SimDisk, leader: &Leader, whole: &Facts, crash_at: u64, l
 }
 
 #[test]
-fn a_crash_at_any_step_of_a_compaction_changes_nothing_of_what_it_leaves() {
+fn crash_during_compaction_does_not_change_the_result() {
     let leader = log();
     let before = before(&leader);
     let mut member = start(&copy(&before)).expect("a working disk");

@@ -118,7 +118,7 @@ fn run_named(seed: u64) -> Happened {
 }
 
 #[test]
-fn members_with_the_same_log_have_the_same_state_whatever_happened_to_each() {
+fn members_with_the_same_log_reach_the_same_state_despite_faults() {
     if let Ok(seed) = std::env::var("ETCHED_SEED") {
         println!("{:?}", run_named(seed.parse().expect("a number")));
         return;
@@ -140,6 +140,6 @@ fn members_with_the_same_log_have_the_same_state_whatever_happened_to_each() {
 }
 
 #[test]
-fn one_seed_of_members_with_the_same_log_gives_one_run() {
+fn same_seed_gives_the_same_run() {
     assert_eq!(run(3), run(3));
 }

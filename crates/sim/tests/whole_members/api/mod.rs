@@ -71,7 +71,7 @@ struct Profile {
 
 const CLIENTS: Profile = Profile {
     name: "clients",
-    test: "api::simulated_clients_get_what_is_promised",
+    test: "api::simulated_clients_observe_the_api_guarantees",
     fixed_seeds: FIXED_SEEDS,
     plan: |seed| Plan::new(seed).widen(),
     scenarios: scenarios::all,
@@ -81,7 +81,7 @@ const CLIENTS: Profile = Profile {
 
 const OPERATORS: Profile = Profile {
     name: "operators",
-    test: "api::simulated_operators_lose_nothing",
+    test: "api::simulated_operator_actions_lose_no_data",
     fixed_seeds: operator::FIXED_SEEDS,
     plan: operator::plan,
     scenarios: operator::scenarios::all,
@@ -207,7 +207,7 @@ fn simulate(profile: &'static Profile) -> Option<Outcome> {
 }
 
 #[test]
-fn simulated_clients_get_what_is_promised() {
+fn simulated_clients_observe_the_api_guarantees() {
     let Some(all) = simulate(&CLIENTS) else { return };
     print!("{}", counters(&all));
     // A split vote excuses a late leader, so a fault that makes them common must fail here.
@@ -219,7 +219,7 @@ fn simulated_clients_get_what_is_promised() {
 }
 
 #[test]
-fn simulated_operators_lose_nothing() {
+fn simulated_operator_actions_lose_no_data() {
     simulate(&OPERATORS);
 }
 
@@ -267,7 +267,7 @@ fn check_enough_happens(all: &Outcome) {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn one_seed_gives_one_run_of_the_whole_server() {
+fn same_seed_gives_the_same_api_run() {
     for profile in [&CLIENTS, &OPERATORS] {
         for seed in seeds::selected(1) {
             let case = Case { profile, seed, scenario: None };

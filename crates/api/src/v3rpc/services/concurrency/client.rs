@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_named_after_its_lease_in_hexadecimal() {
+    fn key_is_the_name_followed_by_the_hex_lease_id() {
         let key = |name: &[u8], lease| key_and_prefix(name, lease).0;
         assert_eq!(key(b"n", 0x1f), "n/1f");
         assert_eq!(key(b"", i64::MAX), "/7fffffffffffffff");
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_under_a_name_are_no_others() {
+    fn prefix_range_covers_only_keys_under_the_name() {
         let range = prefix_range(&key_and_prefix(b"n", 1).1);
         assert_eq!((&range.key[..], &range.range_end[..]), (&b"n/"[..], &b"n0"[..]));
     }

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_of_any_size_make_the_same_messages() {
+    fn chunk_size_does_not_change_the_encoded_messages() {
         let replies = [&[3, 40, 1][..], &[], &[200]].map(|lengths| RawWatchResponse {
             head: WatchResponse { watch_id: 7, ..Default::default() },
             events: lengths.iter().map(|length| vec![*length as u8; *length].into()).collect(),

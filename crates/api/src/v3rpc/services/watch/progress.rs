@@ -168,17 +168,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_idle_store_sends_nothing() {
+    async fn idle_store_sends_no_notifications() {
         assert!(notified(1, &[]).await.is_empty());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_last_of_several_close_revisions_is_reported() {
+    async fn rapid_revisions_are_coalesced_into_the_last() {
         assert_eq!(notified(1, &[10, 1, 0, 0]).await, [2, 5]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_busy_member_notifies_at_every_tick_of_the_window() {
+    async fn busy_member_notifies_once_per_tick() {
         let budget = ProgressBudget::default();
         let now = Instant::now();
         // The thousand revisions before the window use up the tokens for immediate notifications.
