@@ -184,4 +184,8 @@ impl Records for EtcdDatabase {
     ) -> Result<(), RecordsError> {
         self.visit(from, until, visit).map_err(|error| records_error(&error))
     }
+
+    fn run_in_parallel(&self, work: &(dyn Fn() + Sync)) {
+        etched_storage::run_on_two_threads(work);
+    }
 }

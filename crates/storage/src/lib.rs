@@ -88,6 +88,7 @@ pub use file::is_unclosed;
 pub use guard::describe_panic;
 pub use margin::release_margin;
 pub use medium::{DiskSpace, Medium, ReplacedFile};
+pub use parallel::run_on_two_threads;
 /// An open file of a [`Medium`]. This is redb's own trait.
 pub use redb::StorageBackend;
 pub use replace::{locate_store, undo_interrupted_replacement};

@@ -4,7 +4,7 @@ use std::panic::resume_unwind;
 use std::thread;
 
 /// Calls `work` on this thread and on a temporary one. If no thread can be spawned, `work` runs only on this thread.
-pub(crate) fn run_on_two_threads(work: &(dyn Fn() + Sync)) {
+pub fn run_on_two_threads(work: &(dyn Fn() + Sync)) {
     thread::scope(|scope| {
         let helper =
             thread::Builder::new().name("mvcc-helper".to_owned()).spawn_scoped(scope, work);
