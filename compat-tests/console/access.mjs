@@ -1,12 +1,12 @@
-// Tests of who can use the page: people with a keyboard, a screen reader or a small screen can, other pages cannot.
-// browser.mjs runs them.
+// Tests of access control and accessibility. The page must work with a keyboard, a screen reader or a small screen, and
+// must reject other origins. browser.mjs runs these tests.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { request } from "node:http";
 import { library, newPage, routeOf, row, SCREEN, show, value } from "./page.mjs";
 
-/** Shows each view and each dialog, and calls `check` when it is complete. */
+/** Opens each view and dialog, and calls `check` once it has loaded. */
 async function eachView(page, key, check) {
   await show(page, "#/keys");
   await row(page, "registry/").getByText(/\d/).waitFor();
@@ -39,7 +39,7 @@ async function eachView(page, key, check) {
 }
 
 export const tests = {
-  async "an address works once, and the page forgets it"({ page, console }) {
+  async "a login URL works once, and is removed from the address bar"({ page, console }) {
     assert.equal(new URL(page.url()).hash, "#/keys");
     const late = await newPage();
     await late.goto(console.address);
@@ -49,7 +49,7 @@ export const tests = {
     await late.close();
   },
 
-  async "another page can neither contain the console nor read it"({ console }) {
+  async "another origin can neither frame nor read the console"({ console }) {
     const other = await newPage();
     const { origin } = new URL(console.address);
     await other.setContent(`<iframe src="${origin}/"></iframe>`);
@@ -79,7 +79,7 @@ export const tests = {
     }
   },
 
-  async "the keyboard alone leads to an old version"({ page }) {
+  async "an old version can be reached with the keyboard alone"({ page }) {
     await show(page, "#/keys");
     await page.reload();
     await row(page, "registry/").waitFor();
@@ -91,7 +91,7 @@ export const tests = {
         if (await locator.evaluate((found) => found === document.activeElement)) return;
         await press("Tab");
       }
-      assert.fail(`Tab does not lead to ${locator}`);
+      assert.fail(`Tab does not reach ${locator}`);
     };
     await tabTo(page.getByRole("tree"));
     await page.keyboard.type("registry");
@@ -117,7 +117,7 @@ export const tests = {
     await restore.last().waitFor();
     await tabTo(restore.last());
     await press("Enter");
-    await page.getByRole("dialog").getByText("Return to revision").waitFor();
+    await page.getByRole("dialog").getByText("Restore revision").waitFor();
     await press("Escape");
     await page.getByRole("dialog").waitFor({ state: "detached" });
     await page.getByLabel("Prefix").fill("/app/");
@@ -126,7 +126,7 @@ export const tests = {
     assert.equal(await page.evaluate(() => document.activeElement.ariaLabel), "Prefix", "a search keeps the focus");
   },
 
-  async "axe finds no obstacle for screen readers or weak eyes, in the light and in the dark theme"({ page, facts }) {
+  async "axe finds no accessibility violations in the light or dark theme"({ page, facts }) {
     await page.evaluate(library("axe-core").source);
     const grounds = new Set();
     for (const [colorScheme, options] of Object.entries({ light: {}, dark: { runOnly: ["color-contrast"] } })) {
@@ -145,7 +145,7 @@ export const tests = {
     await page.emulateMedia({ colorScheme: null });
   },
 
-  async "it fits on a screen of 360 pixels"({ page, facts }) {
+  async "the page fits a screen that is 360 pixels wide"({ page, facts }) {
     await page.setViewportSize({ width: 360, height: 640 });
     await eachView(page, facts.settings, async (view) => {
       const tooWide = (parts) =>

@@ -34,7 +34,7 @@ type auditLine struct {
 	}
 }
 
-// String has the words of a line that do not depend on the run.
+// String returns the fields of the line that are the same in every run.
 func (l auditLine) String() string {
 	words := []string{l.Call, l.User, l.Name, l.Role, l.Alarm}
 	for _, keys := range l.Keys {
@@ -65,7 +65,7 @@ func auditLines(t *testing.T, pattern string) (lines []auditLine, text string) {
 	return lines, text
 }
 
-// post calls the JSON gateway. The JSON of a []byte is base64, as the gateway needs it.
+// post calls the JSON gateway. A []byte is encoded as base64, which is what the gateway expects.
 func post(t *testing.T, server *Server, token, path string, body map[string]any) {
 	t.Helper()
 	text := strings.NewReader(string(must(json.Marshal(body))))
@@ -196,7 +196,7 @@ func TestDocumentedAuditQueryFindsWhoDeletedKey(t *testing.T) {
 		lines, _ := auditLines(t, filepath.Join(folder, "audit*.log"))
 		return slices.ContainsFunc(lines, func(line auditLine) bool { return line.String() == "LeaseExpired delete /app/x ok" })
 	})
-	// A start applies the last entries again.
+	// Restarting replays the last entries.
 	for _, member := range cluster.Members {
 		member.Stop(t)
 	}
@@ -259,7 +259,7 @@ func TestInvalidAuditLogFlagsAreRejected(t *testing.T) {
 	}
 }
 
-// The member that has proposed a deletion may be killed before it logs it. Here it has no audit log at all.
+// The member that proposes a deletion may be killed before it logs it. This test gives that member no audit log at all.
 func TestAuditLogRecordsDeletionsProposedByOtherMembers(t *testing.T) {
 	NeedsEtched(t)
 	path := filepath.Join(t.TempDir(), "audit.log")
@@ -279,7 +279,7 @@ func TestAuditLogRecordsDeletionsProposedByOtherMembers(t *testing.T) {
 		{Request: &pb.RequestOp_RequestPut{RequestPut: putOf("own", 0)}},
 		{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte("b")}}},
 	}}))
-	// An expiry has the same entry.
+	// A lease expiry produces the same Raft entry as this revocation.
 	must(leases.LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: 7}))
 	must(pb.NewKVClient(cluster.Members[1].Dial(t)).DeleteRange(ctx, &pb.DeleteRangeRequest{Key: []byte("own")}))
 	cluster.Members[1].Stop(t)
@@ -300,7 +300,7 @@ func TestAuditLogReplaysDeletionAfterKill(t *testing.T) {
 	if err := os.WriteFile(path, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	// The start after an orderly exit repeats nothing.
+	// A restart after a graceful shutdown logs nothing again.
 	for range 2 {
 		server.Restart(t)
 		server.Stop(t)

@@ -1,12 +1,13 @@
-// Tests of the console with a backup. How to run them alone is said in page.mjs.
+// Tests of the console with a backup. See page.mjs for how to run this file by itself.
 //
-//   | compacted before the backup | backed up | nothing runs, and it is compacted | backed up, compacted | in the cluster |
+// The store's history has five periods: compacted before the backup started; backed up; compacted while no backup was
+// running; backed up and compacted; and still in the cluster.
 
 import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { join } from "node:path";
 import { newPage, picture, prefixOf, routeOf, row, run, show, startConsole, store, value } from "./page.mjs";
-import { backedUp, command, folder, place, stored } from "./place.mjs";
+import { backupDir, command, folder, waitForBackup, withBackup } from "./place.mjs";
 import { configMap } from "./store.mjs";
 
 const SETTINGS = "/registry/configmaps/shop/settings";
@@ -21,13 +22,13 @@ async function fillStore() {
   await store.put("/app/count", "lost");
   await store.put("/app/count", "before the backup");
   await compact();
-  await backedUp(async () => {
+  await withBackup(async () => {
     await store.put("/app/count", "first");
   });
   facts.gap = await store.put("/app/count", "lost too");
   await store.put("/app/count", "after the gap");
   await compact();
-  await backedUp(async () => {
+  await withBackup(async () => {
     const managers = [["helm", "2026-12-01T14:03:10Z"]];
     facts.good = configMap("settings", { workers: "16" }, managers);
     facts.created = await store.put(SETTINGS, facts.good);
@@ -39,9 +40,9 @@ async function fillStore() {
       key: btoa("/app/many/locked"),
       lease: (await store.call("/v3/lease/grant", { TTL: 600, ID: 7 })).ID,
     });
-    await stored();
+    await waitForBackup();
     facts.beforeDeletion = new Date().toISOString();
-    await stored();
+    await waitForBackup();
     await store.call("/v3/lease/revoke", { ID: 7 });
     await store.call("/v3/kv/deleterange", { key: btoa("/app/many/"), range_end: btoa("/app/many0") });
     await store.delete("/app/gone");
@@ -50,8 +51,8 @@ async function fillStore() {
       configMap("settings", { workers: "1" }, [...managers, ["kubectl-edit", "2026-12-23T22:47:31Z"]]),
     );
     for (let count = 1; count <= 25; count += 1) await store.put("/app/long", String(count));
-    // Otherwise the compaction can overtake the backup.
-    await stored();
+    // Wait, so that the compaction cannot remove revisions that are not backed up yet.
+    await waitForBackup();
     await compact();
     await store.put("/app/recent", "");
   });
@@ -61,7 +62,7 @@ async function fillStore() {
 
 const entries = (page) => page.getByRole("region", { name: "History" }).getByRole("listitem");
 
-async function restore(page, entry, title = "Return to revision") {
+async function restore(page, entry, title = "Restore revision") {
   await entry.locator("summary").click();
   await entry.getByRole("button", { name: "Restore this version…" }).click();
   const dialog = page.getByRole("dialog", { name: title });
@@ -70,16 +71,16 @@ async function restore(page, entry, title = "Return to revision") {
 }
 
 const tests = {
-  async "the backup says who changed a ConfigMap before the compaction, and has the old one"({ page, facts }) {
+  async "the backup shows the writer of a compacted ConfigMap, and restores it"({ page, facts }) {
     await show(page, routeOf(SETTINGS, "?tab=history"));
     await entries(page).filter({ hasText: "kubectl-edit" }).getByText('-   workers: "16"').waitFor();
     const old = entries(page).filter({ hasText: "helm" });
     await old.getByText("backup", { exact: true }).waitFor();
-    await restore(page, old, `Return to revision ${facts.created}?`);
+    await restore(page, old, `Restore revision ${facts.created}?`);
     assert.deepEqual(await store.get(SETTINGS), facts.good);
   },
 
-  async "a key that was deleted before the compaction comes back"({ page }) {
+  async "a key that was deleted before the compaction can be restored"({ page }) {
     await page.getByLabel("Prefix").fill("/app/gone");
     await page.getByLabel("Prefix").press("Enter");
     await entries(page).filter({ hasText: "deleted" }).getByText("- 00000000  00 ff 0d 0a").waitFor();
@@ -94,7 +95,7 @@ const tests = {
     await row(page, "0000").waitFor();
     const end = Date.now() + 30_000;
     while (!(await row(page, "1499").isVisible())) {
-      assert.ok(Date.now() < end, "the end of the folder does not come");
+      assert.ok(Date.now() < end, "scrolling did not reach the end of the folder");
       await page.keyboard.press("End");
     }
     await row(page, "1499").click();
@@ -103,7 +104,7 @@ const tests = {
     await page.getByRole("alert").getByText("the backup does not have it").waitFor();
   },
 
-  async "a history names the revisions that the backup does not have"({ page }) {
+  async "the history lists the revisions that are missing from the backup"({ page }) {
     await show(page, routeOf("/app/count", "?tab=history"));
     await page.getByText("Older revisions were removed by a compaction. The backup begins later").waitFor();
     const kinds = (await entries(page).allTextContents()).map((text) => text.match(/version \d|not in the backup/)[0]);
@@ -115,7 +116,7 @@ const tests = {
     await value(page).getByText("before the backup").waitFor();
   },
 
-  async "a long history in the backup comes page by page, with the time of each change"({ page }) {
+  async "a long history in the backup is paginated, and shows the time of each change"({ page }) {
     await show(page, routeOf("/app/long", "?tab=history"));
     await page.getByRole("button", { name: "Older revisions" }).click();
     const created = entries(page).filter({ hasText: "created" });
@@ -127,12 +128,12 @@ const tests = {
     );
   },
 
-  async "an hour before 10 has two digits"({ page }) {
+  async "hours are padded to two digits"({ page }) {
     const shown = await page.evaluate(async () => (await import("/text.js")).time("2026-12-24T04:05:06Z"));
     assert.equal(shown, "2026-12-24 04:05:06 UTC");
   },
 
-  async "a change that the cluster still has gets its time from the backup"({ page }) {
+  async "an uncompacted change gets its time from the backup"({ page }) {
     await show(page, routeOf("/app/recent", "?tab=history"));
     await entries(page)
       .getByText(/\d\d:\d\d:\d\d UTC/)
@@ -140,14 +141,17 @@ const tests = {
     assert.equal(await entries(page).getByText("backup", { exact: true }).count(), 0);
   },
 
-  async "a time leads to the keys of then, and a deleted prefix comes back after a preview"({ page, facts }) {
+  async "entering a time shows the keys at that time, and a deleted prefix is restored after a preview"({
+    page,
+    facts,
+  }) {
     await store.put("/app/many/0001", "newer");
     await show(page, prefixOf("/app/many/"));
     await row(page, "0001").waitFor();
     const at = page.getByLabel("Revision or time");
     for (const [text, answer] of Object.entries({
       soon: "Enter a revision, or a time",
-      "2020-01-01 9:05": "The backup begins later",
+      "2020-01-01 9:05": "before the start of the backup",
     })) {
       await at.fill(text);
       await at.press("Enter");
@@ -171,7 +175,7 @@ const tests = {
     assert.deepEqual(values.map(String), ["x", "newer", "faster", "the last one", "undefined"]);
   },
 
-  async "a place without a backup of this cluster is refused at the start"() {
+  async "the console fails to start if the location has no backup of this cluster"() {
     const other = join(folder, "other");
     mkdirSync(join(other, "00000000000000aa-0001"), { recursive: true });
     const refusals = { [other]: "is not a backup of this cluster", [join(folder, "none")]: "there is no backup in" };
@@ -183,7 +187,7 @@ const tests = {
 };
 
 const facts = await fillStore();
-const console = await startConsole("--write", "--backup", place);
+const console = await startConsole("--write", "--backup", backupDir);
 const page = await newPage(console.address);
 await page.getByRole("treeitem").first().waitFor();
 await run(tests, { page, facts });

@@ -1,7 +1,7 @@
-// Tests of the console's page in Chromium. How to run them alone is said in page.mjs.
+// Tests of the console's page in Chromium. See page.mjs for how to run this file by itself.
 //
-// KINDS may name a folder with Kubernetes's own examples of stored objects. LAST_PID is the process of the last member, if
-// there are several.
+// KINDS is an optional directory with Kubernetes's fixtures of serialised objects. LAST_PID is the process ID of the
+// last member, if the cluster has several.
 
 import assert from "node:assert/strict";
 import { readdirSync, readFileSync } from "node:fs";
@@ -10,7 +10,7 @@ import { newPage, picture, prefixOf, routeOf, row, run, show, startConsole, stor
 import { base64, configMap } from "./store.mjs";
 
 const FOLDER_KEYS = 20_000;
-/** Messages of the API that are no objects in the store. */
+/** API types that are never stored in etcd. */
 const NEVER_STORED = /Review|Options|Rollback|apidiscovery|core\.v1\.(API|Status|Watch|Serialized)/;
 const SETTINGS = "/registry/configmaps/shop/settings";
 
@@ -52,14 +52,14 @@ async function fillStore() {
 }
 
 const tests = {
-  async "the tree opens by mouse and by keyboard, and counts its folders"({ page }) {
+  async "the tree expands by mouse and keyboard, and shows key counts"({ page }) {
     await show(page, "#/keys");
     await page.reload();
     await row(page, "registry/").click();
     const events = row(page, "events/");
     await events.getByText("20,000").waitFor();
     await row(page, "configmaps/").click();
-    // A folder that is alone in its folder opens with it.
+    // A folder without siblings is expanded together with its parent.
     await row(page, "settings").waitFor();
     await picture(page, "keys", () => row(page, "shop/").getByText("1").waitFor());
     await page.keyboard.press("ArrowDown");
@@ -68,7 +68,7 @@ const tests = {
     await page.getByRole("heading", { name: SETTINGS }).waitFor();
   },
 
-  async "a folder with many keys is read page by page, to its end"({ page }) {
+  async "a large folder is loaded page by page up to its last key"({ page }) {
     const before = await store.sentBytes();
     await show(page, prefixOf("/registry/events/shop/"));
     await row(page, "000000").waitFor();
@@ -78,7 +78,7 @@ const tests = {
     const last = row(page, String(FOLDER_KEYS - 1).padStart(6, "0"));
     const began = Date.now();
     while (!(await last.isVisible())) {
-      assert.ok(Date.now() - began < 30_000, "the end of the folder does not come");
+      assert.ok(Date.now() - began < 30_000, "scrolling did not reach the end of the folder");
       await page.keyboard.press("End");
     }
     assert.ok((await page.getByRole("treeitem").count()) < 100, "only visible rows are in the page");
@@ -95,7 +95,7 @@ const tests = {
     await value(page).getByText("00000000  7b 22").waitFor();
   },
 
-  async "data stays text, in every script and without one"({ page }) {
+  async "keys and values are displayed literally, whatever characters they contain"({ page }) {
     await show(page, prefixOf("/app/"));
     await row(page, "<script>document.title='broken'</").click();
     await row(page, "script>").click();
@@ -116,7 +116,7 @@ const tests = {
     await page.waitForFunction(() => document.querySelector(".value")?.textContent?.length === 1 << 20);
   },
 
-  async "the history of a ConfigMap says who changed what, and an old version comes back"({ page, facts }) {
+  async "the history of a ConfigMap shows who changed what, and an old version can be restored"({ page, facts }) {
     await show(page, routeOf(SETTINGS));
     await value(page).getByText("log.level: debug").waitFor();
     await page.locator(".selected").waitFor();
@@ -127,7 +127,7 @@ const tests = {
     await picture(page, "history");
     await page.getByRole("listitem").filter({ hasText: "helm" }).locator("summary").click();
     await page.getByRole("button", { name: "Restore this version…" }).click();
-    const dialog = page.getByRole("dialog", { name: `Return to revision ${facts.helm}?` });
+    const dialog = page.getByRole("dialog", { name: `Restore revision ${facts.helm}?` });
     await dialog.getByText("-   log.level: debug").waitFor();
     await picture(page, "restore");
     await dialog.getByRole("button", { name: "Write" }).click();
@@ -136,12 +136,12 @@ const tests = {
     assert.ok(stored.includes("info") && stored.includes("helm") && !stored.includes("kubectl-edit"));
     await value(page).getByText("log.level: info").waitFor();
     await page.getByText("History", { exact: true }).click();
-    // The restored object names helm, but helm has not written it again.
+    // The restored object still lists helm as its manager, but helm did not write this revision.
     await page.getByRole("listitem").filter({ hasText: "version 4" }).getByText("writer not recorded").waitFor();
     await page.getByRole("listitem").filter({ hasText: "version 2" }).getByText("helm").waitFor();
   },
 
-  async "a deleted key is found by its name, and in the tree of its time"({ page, facts }) {
+  async "a deleted key is found by name, and in the tree at an earlier revision"({ page, facts }) {
     await page.getByLabel("Prefix").fill("/app/gone");
     await page.getByRole("button", { name: "Show", exact: true }).click();
     await page.getByText("deleted", { exact: true }).waitFor();
@@ -159,7 +159,7 @@ const tests = {
     assert.equal(await row(page, "gone").count(), 0);
   },
 
-  async "a key is created, edited and deleted after a look at the change"({ page }) {
+  async "a key is created, edited and deleted after a preview"({ page }) {
     await show(page, "#/keys");
     await page.getByRole("button", { name: "New key…" }).click();
     await page.getByLabel("Key", { exact: true }).fill("/app/new");
@@ -239,7 +239,7 @@ const tests = {
     assert.equal(await store.get("/app/leased"), undefined);
   },
 
-  async "a search reads the keys again, and leads to a deleted key whose name begins another one"({ page }) {
+  async "submitting a prefix reloads the tree, and finds a deleted key that is a prefix of another"({ page }) {
     await store.put("/app/gone-not", "x");
     await page.getByLabel("Prefix").fill("/app/gone");
     await page.getByLabel("Prefix").press("Enter");
@@ -251,7 +251,7 @@ const tests = {
     await page.getByText("- it was here").waitFor();
   },
 
-  async "another separator makes the folders of the tree, of the rates and of the sizes"({ page }) {
+  async "a custom separator applies to the tree, the rates and the prefix sizes"({ page }) {
     await store.fill(["shop::cart::1", "shop::cart::2", "shop::user/a"], "x");
     await page.getByLabel("Prefix").fill("shop");
     await page.getByLabel("Separator").fill("::");
@@ -271,7 +271,7 @@ const tests = {
     await store.call("/v3/kv/deleterange", { key: base64("shop:"), range_end: base64("shop;") });
   },
 
-  async "the whole name of a key opens it"({ page }) {
+  async "entering a key's full name opens it"({ page }) {
     await show(page, "#/keys");
     await row(page, "registry/").waitFor();
     for (const [name, text] of Object.entries({ "/app/\\x5cx41": "a backslash", "/app/ключ/キー/مفتاح": "значение" })) {
@@ -282,7 +282,7 @@ const tests = {
     }
   },
 
-  async "a failure is shown, and can be tried again"({ page }) {
+  async "a failed request shows its error, and can be retried"({ page }) {
     const fail = (route) => route.abort();
     await show(page, routeOf("/app/counter", "?tab=history"));
     const older = page.getByRole("button", { name: "Older revisions" });
@@ -308,7 +308,7 @@ const tests = {
     await row(page, "pods/").waitFor();
   },
 
-  async "events arrive while they happen"({ page }) {
+  async "the Live tab shows events as they happen"({ page }) {
     await show(page, `#/live?prefix=${encodeURIComponent(base64("/app/"))}`);
     await page.getByText("Waiting for changes").waitFor();
     const events = page.getByRole("list", { name: "Events" });
@@ -325,19 +325,19 @@ const tests = {
     assert.equal(await events.getByRole("listitem").count(), 3);
   },
 
-  async "the cluster page shows members, prefixes, leases and rights"({ page }) {
+  async "the Cluster tab shows members, prefixes, leases and permissions"({ page }) {
     await store.call("/v3/lease/grant", { TTL: 300 });
     await store.put("compact_rev_key", "1");
     await show(page, "#/keys");
     await row(page, "registry/").waitFor();
     await show(page, "#/cluster");
     await page.getByRole("table", { name: "Members" }).getByText("leader").waitFor();
-    // Beside "/" there are other keys, as in Kubernetes. "/" alone would say nothing.
+    // As in Kubernetes, some keys are outside "/". The table must still break "/" down further to be useful.
     await page.getByRole("table", { name: "Usage" }).getByText("/registry/").first().waitFor();
     await page.getByRole("table", { name: "Leases" }).getByText("5 min").first().waitFor();
     await page.getByText("Authentication is disabled").waitFor();
     await page.getByRole("list", { name: "Latest values" }).waitFor();
-    // The plot needs some measurements of writes.
+    // Generate writes, so that the chart has data.
     await picture(page, "cluster", async () => {
       await page.reload();
       const end = Date.now() + 60_000;
@@ -346,7 +346,7 @@ const tests = {
     });
   },
 
-  async "an alarm and a member that hangs are shown"({ page }) {
+  async "an alarm and an unresponsive member are reported"({ page }) {
     const { header } = await store.call("/v3/kv/range", { key: base64("none") });
     const alarm = (action) =>
       store.call("/v3/maintenance/alarm", { action, memberID: header.member_id, alarm: "NOSPACE" });
@@ -371,7 +371,7 @@ const tests = {
     await store.get("none");
   },
 
-  async "without --write nothing can change"() {
+  async "the console is read-only without --write"() {
     const console = await startConsole();
     const page = await newPage(console.address);
     await page.getByText("read only").waitFor();
@@ -389,7 +389,7 @@ const tests = {
     console.close();
   },
 
-  async "every kind of Kubernetes object looks as in kubectl"({ page }) {
+  async "every kind of Kubernetes object is rendered as in kubectl"({ page }) {
     const folder = process.env.KINDS;
     if (!folder) return "skipped: KINDS is not set";
     const names = readdirSync(folder).filter((name) => name.endsWith(".pb") && !NEVER_STORED.test(name));
@@ -409,13 +409,13 @@ const tests = {
       },
       names.map((name) => base64(`/kinds/${name}`)),
     );
-    names.forEach((name, place) => {
+    names.forEach((name, index) => {
       const expected = JSON.parse(readFileSync(`${folder}/${name.replace(/pb$/, "json")}`, "utf8"));
-      assert.deepEqual(JSON.parse(shown[place]), expected, name);
+      assert.deepEqual(JSON.parse(shown[index]), expected, name);
     });
   },
 
-  async "a short life of a key long ago is found by a search in every revision"({ page }) {
+  async "searching every revision finds an old, short-lived key"({ page }) {
     await store.put("/app/short", "it lived");
     await store.delete("/app/short");
     for (let round = 0; round < 25; round += 1)
@@ -434,8 +434,8 @@ const tests = {
     assert.equal(await page.getByRole("button", { name: "Search every revision" }).count(), 0);
   },
 
-  // The last test, because the others need the history.
-  async "a value that is older than the last compaction is edited, and comes back"({ page }) {
+  // This test must run last, because it compacts the history that the others need.
+  async "a value written before the last compaction can be edited and restored"({ page }) {
     await store.put("/app/old", "first");
     const revision = await store.put("/app/other", "x");
     await store.put("/app/old", "second");

@@ -1,8 +1,8 @@
-// Compiles the scripts of the console's page: node build.mjs NODE_MODULES [--check]
+// Compiles the console's TypeScript: node build.mjs NODE_MODULES [--check]
 //
-// The result is committed, so that cargo alone builds the console. `built/sources` has a hash of the sources, by which a
-// test of the crate notices that somebody has forgotten this command. With --check, nothing is written: the sources must
-// pass the linter, and give what is committed.
+// The output is committed, so that building the console needs only cargo. `built/sources` contains a hash of the
+// sources, which a test in the crate uses to detect stale output. With --check, nothing is written: the sources must
+// pass the linter and compile to the committed output.
 
 import { execFileSync } from "node:child_process";
 import { createHash } from "node:crypto";
@@ -14,7 +14,7 @@ import { fileURLToPath } from "node:url";
 const [modules, check] = process.argv.slice(2);
 const here = dirname(fileURLToPath(import.meta.url));
 const page = join(here, "../../crates/console/page");
-const run = (tool, ...words) => execFileSync(join(modules, ".bin", tool), words, { cwd: here, stdio: "inherit" });
+const run = (tool, ...args) => execFileSync(join(modules, ".bin", tool), args, { cwd: here, stdio: "inherit" });
 
 const sources = readdirSync(page).filter((name) => /^.*\.(ts|css)$/.test(name));
 const paths = [here, ...sources.map((name) => join(page, name))];
@@ -33,5 +33,5 @@ if (check) {
   const contents = (folder) => readdirSync(folder).map((name) => [name, readFileSync(join(folder, name), "utf8")]);
   const isEqual = JSON.stringify(contents(out)) === JSON.stringify(contents(committed));
   rmSync(out, { recursive: true });
-  if (!isEqual) throw new Error("the sources give other scripts than those in built/; run build.mjs without --check");
+  if (!isEqual) throw new Error("built/ is out of date; run build.mjs without --check");
 }

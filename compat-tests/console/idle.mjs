@@ -1,4 +1,4 @@
-// Measures the load that an idle page puts on a cluster. How to run this alone is said in page.mjs.
+// Measures the load that an idle page puts on a cluster. See page.mjs for how to run this file by itself.
 
 import assert from "node:assert/strict";
 import { newPage, run, show, startConsole, urls } from "./page.mjs";
@@ -6,7 +6,7 @@ import { newPage, run, show, startConsole, urls } from "./page.mjs";
 const WINDOW_SECONDS = 18;
 const members = String(urls).split(",");
 
-/** The gRPC calls and scrapes that all members have served. */
+/** Counts the gRPC calls and metrics scrapes that all members have served. */
 async function requests() {
   const pages = await Promise.all(members.map(async (url) => (await fetch(`${url}/metrics`)).text()));
   const counts = pages.join("").matchAll(/^(?:grpc_server_started|promhttp_metric_handler_requests)_total\S* (\S+)/gm);

@@ -1,6 +1,6 @@
-// Tests of what an operator needs in an incident, on a cluster of three members. How to run them alone is said in page.mjs.
+// Tests of incident diagnosis on a three-member cluster. See page.mjs for how to run this file by itself.
 //
-// PIDS has the processes of the members.
+// PIDS is a comma-separated list of the members' process IDs.
 
 import assert from "node:assert/strict";
 import { spawnSync } from "node:child_process";
@@ -34,7 +34,7 @@ const rows = (page, name) => page.getByRole("table", { name }).locator("tbody tr
 const click = (page, name) => page.getByRole("button", { name, exact: true }).click();
 const tab = (page, name) => page.getByRole("navigation").getByRole("link", { name }).click();
 
-/** Sends a request from another address of the loopback interface. */
+/** Sends a request from a different loopback address. */
 async function sendFrom(agent, path, body) {
   const [answer] = await once(
     request(store.url + path, { method: "POST", agent }).end(JSON.stringify(body)),
@@ -44,7 +44,7 @@ async function sendFrom(agent, path, body) {
 }
 
 const tests = {
-  async "the tree and a value follow the changes, and say their age when they cannot"({ page }) {
+  async "the tree and the value refresh automatically, and show their age if that fails"({ page }) {
     await store.fill(["/live/a", "/live/b/1", "/live/c"], "old");
     await show(page, routeOf("/live/a", `?prefix=${encodeURIComponent(base64("/live/"))}`));
     await value(page).getByText("old").waitFor();
@@ -70,7 +70,7 @@ const tests = {
     await value(page).getByText("new").waitFor();
   },
 
-  async "a text is found in names and in values, page by page, and the search can stop"({ page }) {
+  async "a search matches names and values page by page, and can be stopped"({ page }) {
     const pods = Array.from({ length: 110 }, (_, pod) => `/registry/pods/shop/Checkout-${pod}`);
     await store.fill([...pods, "/registry/pods/shop/web"], "{}");
     await store.put(
@@ -82,7 +82,7 @@ const tests = {
     await page.getByLabel("Prefix").press("Enter");
     await page.getByRole("link", { name: pods[0], exact: true }).waitFor();
     await page.getByText("110 matches.").waitFor();
-    // The second page does not come.
+    // Block the request for the second page.
     await page.route("**/api/search", (route) => route.request().postDataJSON().from || route.continue());
     await click(page, "Find anywhere");
     await page.getByText(/^32 of 1\d\d keys searched/).waitFor();
@@ -95,7 +95,7 @@ const tests = {
     await value(page).getByText("kind: ConfigMap").waitFor();
   },
 
-  async "a Secret is hidden in its value, its history and a search, until a click"({ page }) {
+  async "a Secret is masked in its value, its history and search results until it is revealed"({ page }) {
     const key = "/registry/secrets/shop/database";
     for (const password of ["hunter-old", "hunter-new"]) await store.put(key, secret("database", { password }));
     const isHidden = async () => assert.doesNotMatch(await page.locator("main").textContent(), /hunter-|aHVudGVy/);
@@ -117,7 +117,7 @@ const tests = {
     await value(page).getByText(base64("hunter-new")).waitFor();
   },
 
-  async "values have colours, and an edit that breaks their syntax gives a warning"({ page }) {
+  async "values are highlighted, and an edit that breaks their syntax shows a warning"({ page }) {
     await store.put("/edit/zipped", gzipSync("a: 1\n"));
     await show(page, routeOf("/edit/zipped"));
     await value(page).locator(".syntax-literal").getByText("1").waitFor();
@@ -144,7 +144,7 @@ const tests = {
     }
   },
 
-  async "a lease leads to its keys and back, and the page sees its end"({ page }) {
+  async "a lease and its keys link to each other, and the page shows when it ends"({ page }) {
     const lease = await grant(600);
     await store.call("/v3/kv/put", { key: base64("/service/web"), lease });
     await show(page, routeOf("/service/web"));
@@ -155,23 +155,24 @@ const tests = {
   },
 
   async "incident: a lock that nobody releases"({ page }) {
-    // The order of the queue is not that of the keys.
+    // Reverse the leases, so that the queue's order differs from the keys' order.
     const leases = [await grant(600), await grant(600), await grant(600)].reverse();
     const locked = [];
     const end = Date.now() + 30_000;
     for (const lease of leases) {
       locked.push(store.call("/v3/lock/lock", { name: base64("/locks/billing"), lease }));
-      while (!(await store.get(`/locks/billing/${hex(lease)}`))) assert.ok(Date.now() < end, "no key in the queue");
+      while (!(await store.get(`/locks/billing/${hex(lease)}`)))
+        assert.ok(Date.now() < end, "the key did not appear in the queue");
     }
     locked[2].catch(() => {});
     await store.call("/v3/election/campaign", { name: base64("/leader"), lease: leases[2], value: base64("node-7") });
     await tab(page, "Leases");
     const queue = rows(page, "Queue of /locks/billing");
-    for (const [place, text] of ["holder", "waiting (#1)", "waiting (#2)"].entries())
+    for (const [index, text] of ["holder", "waiting (#1)", "waiting (#2)"].entries())
       await queue
-        .nth(place)
+        .nth(index)
         .filter({ hasText: text })
-        .filter({ hasText: hex(leases[place]) })
+        .filter({ hasText: hex(leases[index]) })
         .waitFor();
     await rows(page, "Queue of /leader").filter({ hasText: "node-7" }).waitFor();
     await picture(page, "locks");
@@ -204,7 +205,7 @@ const tests = {
     try {
       await rows(page, "Most written keys").first().getByRole("link", { name: "/jobs/retry" }).waitFor();
       await rows(page, "Calls").getByText("Put").waitFor();
-      if (!IS_ETCHED) return await page.getByText("etcd cannot tell which client sends the requests").waitFor();
+      if (!IS_ETCHED) return await page.getByText("etcd does not report which client sends the requests").waitFor();
       await rows(page, "Clients").first().getByText("127.0.0.9").waitFor();
       await picture(page, "load", () => page.waitForTimeout(10_000));
     } finally {
@@ -212,7 +213,7 @@ const tests = {
       await ended;
     }
     await sendFrom(sleeping, "/v3/watch", { create_request: { key: base64("/jobs/large") } });
-    const behind = rows(page, "Watchers that are behind").filter({ hasText: "127.0.0.8" });
+    const behind = rows(page, "Lagging watchers").filter({ hasText: "127.0.0.8" });
     const isBehind = async () =>
       /client_slow_watchers\S*127.0.0.8\S* 1/.test(await (await fetch(`${store.url}/metrics`)).text());
     for (let puts = 0; puts < 100 && !(await isBehind()); puts += 1)
@@ -221,7 +222,7 @@ const tests = {
     sleeping.destroy();
   },
 
-  async "members have their ids and their kind"({ page }) {
+  async "members are listed with their ID and server type"({ page }) {
     await tab(page, "Cluster");
     for (const { ID } of (await store.call("/v3/cluster/member/list", {})).members)
       await rows(page, "Members")
@@ -240,7 +241,7 @@ const tests = {
     const { summary, command } = JSON.parse(printed).findings.find(({ id }) => id === "member-down");
     await health(page).locator(".finding").filter({ hasText: summary }).getByText(command, { exact: true }).waitFor();
     await health(page).locator("> :first-child").getByText("The cluster takes writes").waitFor();
-    await page.getByRole("list", { name: "Latest values" }).getByText("m2: no answer").waitFor();
+    await page.getByRole("list", { name: "Latest values" }).getByText("m2: no response").waitFor();
     // The console is connected to this member.
     signal("SIGSTOP", 0);
     try {
@@ -249,7 +250,11 @@ const tests = {
         await tab(page, name);
         await health(page).getByText("Bring back 1 of m0, m2").waitFor();
       }
-      await page.getByRole("alert").getByText("The request needs a leader, but the cluster has none.").first().waitFor();
+      await page
+        .getByRole("alert")
+        .getByText("The request needs a leader, but the cluster has none.")
+        .first()
+        .waitFor();
       await show(page, prefixOf("/jobs/"));
       await row(page, "retry").waitFor();
       await picture(page, "quorum");

@@ -1,10 +1,11 @@
-// What the tests of the page share: consoles, Chromium, and the parts of the page.
+// Shared helpers for the browser tests: starting consoles and Chromium, and locating parts of the page.
 //
 //   node TEST.mjs SERVER_URLS ETCHEDUTL NODE_MODULES [PICTURES]
 //
-// The URLs begin with http. If ETCDCTL_CACERT is set, the consoles use https, with the certificates that the variables of
-// etcdctl name. With PAGE, the files of the page come from that folder, so that a change of them needs no build of the console.
-// SERVER is "etcd" or "etched". With ONLY, only the tests run whose names contain this text.
+// SERVER_URLS must use http. If ETCDCTL_CACERT is set, the consoles use https instead, with the certificates from
+// etcdctl's environment variables. If PAGE is set, the page's files are loaded from that directory, so that you can
+// change them without rebuilding the console. SERVER is "etcd" or "etched". ONLY selects the tests whose names contain
+// its value.
 
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
@@ -18,11 +19,11 @@ const { chromium } = library("playwright-core");
 
 export const store = new Store(urls.split(",")[0]);
 
-/** Starts a console. `next` waits for its next address, and `close` ends it. */
+/** Starts a console. `next` waits for its next login URL, and `close` stops it. */
 export async function startConsole(...flags) {
   const endpoints = process.env.ETCDCTL_CACERT ? urls.replaceAll("http:", "https:") : urls;
-  const words = ["console", "--endpoints", endpoints, ...flags];
-  const child = spawn(etchedutl, words, { stdio: ["ignore", "pipe", "inherit"] });
+  const args = ["console", "--endpoints", endpoints, ...flags];
+  const child = spawn(etchedutl, args, { stdio: ["ignore", "pipe", "inherit"] });
   const close = () => child.kill();
   process.on("exit", close);
   const addresses = [];
@@ -32,13 +33,13 @@ export async function startConsole(...flags) {
     if (address) waiting.length > 0 ? waiting.shift()(address) : addresses.push(address);
   });
   const next = () => (addresses.length > 0 ? addresses.shift() : new Promise((resolve) => waiting.push(resolve)));
-  const ended = new Promise((_, reject) => child.on("exit", () => reject(new Error("the console has ended"))));
+  const ended = new Promise((_, reject) => child.on("exit", () => reject(new Error("the console exited"))));
   ended.catch(() => {});
   return { close, next, pid: child.pid, address: await Promise.race([next(), ended]) };
 }
 
-/** Chromium asks the network for updates unless it is told not to. */
-const QUIET = [
+/** Flags that stop Chromium from making background requests, such as update checks. */
+const CHROMIUM_FLAGS = [
   "--disable-background-networking",
   "--disable-component-update",
   "--disable-sync",
@@ -46,13 +47,13 @@ const QUIET = [
   "--disable-gpu",
   "--no-first-run",
 ];
-const browser = await chromium.launch({ executablePath: process.env.CHROMIUM, args: QUIET });
-/** Errors of the pages, and requests to others than their console. */
+const browser = await chromium.launch({ executablePath: process.env.CHROMIUM, args: CHROMIUM_FLAGS });
+/** Page errors, and requests to origins other than the page's console. */
 const faults = [];
 
 export const SCREEN = { width: 1120, height: 640 };
 
-/** A page with storage of its own, as in another browser. */
+/** Opens a page with isolated storage, as if in a different browser. */
 export async function newPage(address) {
   const page = await browser.newPage({ viewport: SCREEN, timezoneId: "UTC" });
   page.setDefaultTimeout(30_000);
@@ -84,33 +85,33 @@ export async function show(page, hash) {
 export const row = (page, name) => page.getByRole("treeitem").filter({ has: page.getByText(name, { exact: true }) });
 export const value = (page) => page.locator("pre.value");
 
-/** Takes a picture for the documents, if they are wanted. `first` is done before. */
-export async function picture(page, name, first = async () => {}) {
+/** Takes a screenshot for the manual if PICTURES was fixture, after running `prepare`. */
+export async function picture(page, name, prepare = async () => {}) {
   if (!pictures) return;
-  await first();
+  await prepare();
   await page.screenshot({ path: `${pictures}/console-${name}.png` });
 }
 
-/** Runs the tests, and ends the process. Each one prints "ok NAME", or "not ok NAME" with its error. */
-export async function run(tests, given) {
+/** Runs the tests and exits. Each test prints "ok NAME", or "not ok NAME" and its error. */
+export async function run(tests, fixture) {
   let failed = 0;
   for (const [name, test] of Object.entries(tests)) {
     if (!name.includes(process.env.ONLY ?? "")) continue;
-    const began = Date.now();
+    const startedAt = Date.now();
     try {
-      const note = await test(given);
-      assert.deepEqual(faults, [], "the page has errors, or asks others");
-      process.stdout.write(`ok ${name} (${note ?? `${Date.now() - began} ms`})\n`);
+      const note = await test(fixture);
+      assert.deepEqual(faults, [], "the page raised errors or contacted another origin");
+      process.stdout.write(`ok ${name} (${note ?? `${Date.now() - startedAt} ms`})\n`);
     } catch (error) {
       failed += 1;
       faults.length = 0;
       process.stdout.write(`not ok ${name}\n${error.stack}\n`);
-      await picture(given.page, `failed-${failed}`);
-      await given.page.setViewportSize(SCREEN);
-      await given.page.reload();
-      // In a page behind another one, Chromium delays everything.
+      await picture(fixture.page, `failed-${failed}`);
+      await fixture.page.setViewportSize(SCREEN);
+      await fixture.page.reload();
+      // Close the other pages, because Chromium throttles a page that is in the background.
       const others = browser.contexts().flatMap((context) => context.pages());
-      for (const other of others) if (other !== given.page) await other.close();
+      for (const other of others) if (other !== fixture.page) await other.close();
     }
   }
   await browser.close();

@@ -1,4 +1,4 @@
-// Makes a backup of the store in a temporary folder.
+// Backs up the store to a temporary directory.
 
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
@@ -8,39 +8,39 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { etchedutl, store } from "./page.mjs";
 
-/** Milliseconds for a backup of a million keys. */
-export const PATIENCE = 600_000;
+/** A timeout that is long enough to back up a million keys. */
+export const BACKUP_TIMEOUT_MILLIS = 600_000;
 
 export const folder = mkdtempSync(join(tmpdir(), "console-"));
 process.on("exit", () => rmSync(folder, { recursive: true, force: true }));
-export const place = join(folder, "backup");
+export const backupDir = join(folder, "backup");
 
-/** Runs a command to its end. */
-export async function command(...words) {
-  const child = spawn(etchedutl, words, { stdio: ["ignore", "ignore", "pipe"], timeout: PATIENCE });
+/** Runs etchedutl until it exits. */
+export async function command(...args) {
+  const child = spawn(etchedutl, args, { stdio: ["ignore", "ignore", "pipe"], timeout: BACKUP_TIMEOUT_MILLIS });
   const printed = (await child.stderr.toArray()).join("");
   return { printed, code: child.exitCode ?? (await once(child, "exit"))[0] };
 }
 
-/** Waits until the backup has everything that was written. */
-export async function stored() {
+/** Waits until the backup contains all previous writes. */
+export async function waitForBackup() {
   const key = `/mark/${Date.now()}`;
   await store.put(key, "");
-  const end = Date.now() + PATIENCE;
-  while ((await command("backup", "history", "--from", place, key)).code !== 0) {
-    assert.ok(Date.now() < end, "the backup does not get the last change");
+  const end = Date.now() + BACKUP_TIMEOUT_MILLIS;
+  while ((await command("backup", "history", "--from", backupDir, key)).code !== 0) {
+    assert.ok(Date.now() < end, "the last change did not reach the backup");
   }
 }
 
-/** Does something while a backup runs. */
-export async function backedUp(write) {
-  const child = spawn(etchedutl, ["backup", "run", "--endpoints", store.url, "--to", place], { stdio: "ignore" });
+/** Calls `write` while a backup is running. */
+export async function withBackup(write) {
+  const child = spawn(etchedutl, ["backup", "run", "--endpoints", store.url, "--to", backupDir], { stdio: "ignore" });
   process.on("exit", () => child.kill());
-  await stored();
-  // The first base can be there before the watch works. A change after that base shows that it does.
-  await stored();
+  await waitForBackup();
+  // The first base can be stored before the watch has started. A second write proves that the watch works.
+  await waitForBackup();
   await write();
-  await stored();
+  await waitForBackup();
   child.kill();
   await once(child, "exit");
 }

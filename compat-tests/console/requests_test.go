@@ -1,6 +1,6 @@
 package console
 
-// The requests that the page sends to the console. These tests need no browser.
+// Tests of the console's HTTP API. They need no browser.
 
 import (
 	"bufio"
@@ -46,7 +46,7 @@ func startConsoleAt(t *testing.T, server *Server) *openConsole {
 	require.NoError(t, command.Start())
 	t.Cleanup(func() { _ = command.Wait() })
 	for !strings.Contains(lines.Text(), "/#") {
-		require.True(t, lines.Scan(), "the console has printed no address")
+		require.True(t, lines.Scan(), "the console did not print its URL")
 	}
 	url, secret, _ := strings.Cut(strings.TrimSpace(lines.Text()), "/#")
 	c := &openConsole{T: t, kv: pb.NewKVClient(conn), lease: lease, url: url}

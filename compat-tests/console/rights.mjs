@@ -1,5 +1,5 @@
-// Tests of the console with TLS, client certificates, users, and clusters of several members: each function once. How to run
-// them alone is said in page.mjs.
+// Tests each feature of the console once with TLS, client certificates, users and several members. See page.mjs for how
+// to run this file by itself.
 
 import assert from "node:assert/strict";
 import { newPage, prefixOf, routeOf, row, run, show, startConsole, store, value } from "./page.mjs";
@@ -7,7 +7,7 @@ import { base64 } from "./store.mjs";
 
 const MEMBERS = Number(process.env.MEMBERS ?? 1);
 
-/** Keys, and users with the password "secret". root may do everything, and reader may read what begins with /team/. */
+/** Creates keys, and users with the password "secret". root has full access, and reader may read the prefix /team/. */
 async function fillStore() {
   await store.put("/team/colour", "red");
   await store.put("/team/colour", "green");
@@ -24,7 +24,7 @@ async function fillStore() {
 }
 
 const tests = {
-  async "root uses every function"({ page }) {
+  async "root can use every feature"({ page }) {
     await row(page, "team/").click();
     await row(page, "colour").click();
     await value(page).getByText("green").waitFor();
@@ -49,12 +49,12 @@ const tests = {
     await page.getByRole("list", { name: "Latest values" }).waitFor();
   },
 
-  async "a certificate that expires soon is named, if the server reports it"({ page }) {
+  async "an expiring certificate is shown if the server reports it"({ page }) {
     const metrics = await (await fetch(`${process.argv[2].split(",")[0]}/metrics`)).text();
     if (metrics.includes("\netched_")) await page.getByText('The certificate of the CA "ca" expires on').waitFor();
   },
 
-  async "a user of one prefix is led to it, and cannot change it"() {
+  async "a user with read access to one prefix gets a link to it, and cannot write"() {
     const console = await startConsole("--write", "--user", "reader:secret");
     const page = await newPage(console.address);
     await page.getByText("You do not have permission to list these keys.").waitFor();
@@ -73,7 +73,7 @@ const tests = {
     await show(page, "#/cluster");
     await page.getByRole("table", { name: "Roles" }).getByText("/team/*").waitFor();
     await page.getByRole("table", { name: "Members" }).waitFor();
-    // The certificates of this test last one day, so their expiry is announced. Nothing else is wrong.
+    // The test certificates are valid for one day, so the only finding is their upcoming expiry.
     const findings = page.getByRole("region", { name: "Health" }).locator("> :not(.verdict)");
     const others = findings.filter({ hasNotText: /certificate .* expires on/ });
     await others.first().waitFor({ state: "detached" });
@@ -81,7 +81,7 @@ const tests = {
     console.close();
   },
 
-  async "the name in a certificate is a user"() {
+  async "a client certificate's common name authenticates its user"() {
     const console = await startConsole();
     const page = await newPage(console.address);
     await page.getByRole("link", { name: "/team/*" }).click();

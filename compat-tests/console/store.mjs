@@ -1,4 +1,4 @@
-// Fills a store over the JSON gateway, which etcd and etched have, and writes objects as Kubernetes does.
+// Writes test data through the JSON gateway of etcd or etched, and encodes objects as Kubernetes does.
 
 export class Store {
   constructor(url) {
@@ -6,33 +6,33 @@ export class Store {
   }
 
   async call(path, body) {
-    const answer = await fetch(this.url + path, { method: "POST", body: JSON.stringify(body) });
-    if (!answer.ok) throw new Error(`${path}: ${await answer.text()}`);
-    return answer.json();
+    const response = await fetch(this.url + path, { method: "POST", body: JSON.stringify(body) });
+    if (!response.ok) throw new Error(`${path}: ${await response.text()}`);
+    return response.json();
   }
 
   async put(key, value) {
-    const answer = await this.call("/v3/kv/put", { key: base64(key), value: base64(value) });
-    return Number(answer.header.revision);
+    const response = await this.call("/v3/kv/put", { key: base64(key), value: base64(value) });
+    return Number(response.header.revision);
   }
 
   async delete(key) {
-    const answer = await this.call("/v3/kv/deleterange", { key: base64(key) });
-    return Number(answer.header.revision);
+    const response = await this.call("/v3/kv/deleterange", { key: base64(key) });
+    return Number(response.header.revision);
   }
 
   async get(key) {
-    const answer = await this.call("/v3/kv/range", { key: base64(key) });
-    return answer.kvs && Buffer.from(answer.kvs[0].value ?? "", "base64");
+    const response = await this.call("/v3/kv/range", { key: base64(key) });
+    return response.kvs && Buffer.from(response.kvs[0].value ?? "", "base64");
   }
 
-  /** Bytes that the server has sent over gRPC. */
+  /** Returns the number of bytes that the server has sent over gRPC. */
   async sentBytes() {
     const metrics = await (await fetch(`${this.url}/metrics`)).text();
     return Number(metrics.match(/^etcd_network_client_grpc_sent_bytes_total (\S+)/m)[1]);
   }
 
-  /** Many keys in a few transactions. */
+  /** Writes many keys in batched transactions. */
   async fill(names, value) {
     for (let start = 0; start < names.length; start += 100) {
       const puts = names.slice(start, start + 100);
@@ -51,7 +51,7 @@ function varint(value) {
   return Buffer.from([...bytes, Number(rest)]);
 }
 
-/** A field of a protobuf message: a number, or bytes. */
+/** Encodes a protobuf field as a varint or as bytes. */
 function field(number, value) {
   if (typeof value === "number") return Buffer.concat([varint(number << 3), varint(value)]);
   const bytes = Buffer.isBuffer(value) ? value : Buffer.from(value);
@@ -60,7 +60,7 @@ function field(number, value) {
 
 const time = (text) => field(1, Date.parse(text) / 1000);
 
-/** A ConfigMap as the API server stores it. `managers` have changed it at these times. */
+/** Encodes a ConfigMap as the API server stores it. `managers` lists each field manager with its time. */
 export function configMap(name, data, managers) {
   const managed = managers.map(([manager, at]) =>
     field(
@@ -76,7 +76,7 @@ export function configMap(name, data, managers) {
   return Buffer.concat([Buffer.from("k8s\0"), field(1, type), field(2, Buffer.concat([field(1, metadata), ...pairs]))]);
 }
 
-/** A Secret as the API server stores it. */
+/** Encodes a Secret as the API server stores it. */
 export function secret(name, data) {
   const pairs = Object.entries(data).map(([key, value]) => field(2, Buffer.concat([field(1, key), field(2, value)])));
   const type = Buffer.concat([field(1, "v1"), field(2, "Secret")]);

@@ -1,6 +1,6 @@
-// Requests to the console. Each has the token that the page got for the secret in its address.
+// Requests to the console's API. Each carries the session token, which the page obtains with the secret in its URL.
 
-/** An answer that is no success, with the words of the cluster or of the console. */
+/** An error response, with the message from the cluster or the console. */
 export class ApiError extends Error {
   constructor(
     readonly status: number,
@@ -10,13 +10,13 @@ export class ApiError extends Error {
   }
 }
 
-/** The console's words for a revision before the last compaction have this status. */
+/** The HTTP status for a request that reads a compacted revision. */
 export const COMPACTED = 410;
-/** What the cluster does not allow to this user. */
+/** The HTTP status for a request that the user has no permission for. */
 export const DENIED = 403;
 
 const TOKEN_KEY = "token";
-/** What is behind "#" is the place in the page, if it begins with a slash, and otherwise a secret. */
+/** A URL fragment that begins with a slash is a route. Any other fragment is a login secret. */
 export const hasSecret = (): boolean => /^#[^/]/.test(location.hash);
 
 async function send(path: string, body: object, signal?: AbortSignal): Promise<Response> {
@@ -43,11 +43,11 @@ export interface About {
   user: string | null;
   may_write: boolean;
   has_backup: boolean;
-  /** The beginning of a command for this cluster. */
+  /** The prefix of an etcdctl command line that connects to this cluster. */
   etcdctl: string;
 }
 
-/** Uses the secret in the address, if there is one. The address then loses it. */
+/** Opens the session. If the URL contains a secret, logs in with it and removes it from the URL. */
 export async function open(): Promise<About> {
   const opened = hasSecret() ? await exchange() : undefined;
   return opened ?? post<About>("/api/about", {});
@@ -61,7 +61,7 @@ async function exchange(): Promise<About | undefined> {
     localStorage.setItem(TOKEN_KEY, token);
     return about;
   } catch (error) {
-    // The address was used before, perhaps by this browser: then the old token still works.
+    // The secret was already used. If this browser used it, the stored token is still valid.
     if (error instanceof ApiError && error.status === 401) return undefined;
     throw error;
   }
@@ -71,7 +71,7 @@ export async function post<T>(path: string, body: object, signal?: AbortSignal):
   return (await send(path, body, signal)).json();
 }
 
-/** An answer that comes line by line. */
+/** Streams a response of newline-delimited JSON. */
 export async function* lines<T>(path: string, body: object, signal: AbortSignal): AsyncGenerator<T> {
   const response = await send(path, body, signal);
   if (!response.body) return;

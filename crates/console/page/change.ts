@@ -1,4 +1,4 @@
-// Changes of keys. Each is shown and confirmed first, and has no effect if the key has changed since.
+// Modifies keys. Each change is previewed and confirmed first, and is rejected if the key was modified in the meantime.
 
 import { post } from "./api.js";
 import { loading } from "./clock.js";
@@ -8,24 +8,24 @@ import { type Key, number, parse, show, toBase64 } from "./text.js";
 
 type Target = { text: string } | { revision: number } | "deleted";
 
-/** The part of a stored key that a change needs. None if the key is missing. */
+/** The fields of a stored key that a change needs, or null if the key does not exist. */
 type Stored = { mod_revision: number; view: { text: string; is_exact: boolean } } | null;
 
 type Preview = Difference & { warning: string | null };
 
-/** A step that tells its progress, and ends when its dialog is closed. */
+/** An operation that reports its progress, and is aborted when its dialog closes. */
 type Step<T> = (report: (text: string) => void, signal: AbortSignal) => Promise<T>;
 
 interface Confirmation {
   title: string;
-  /** The text of the button. */
+  /** The label of the confirmation button. */
   action: string;
   isRisky: boolean;
   preview: Step<HTMLElement[]>;
   act: Step<void>;
 }
 
-/** Shows what will change, and changes it after a click. Resolves when the dialog is closed. */
+/** Shows a preview in a dialog, and applies the change if the user confirms. Resolves when the dialog closes. */
 export async function confirmation({ title, action, isRisky, preview, act }: Confirmation): Promise<void> {
   const closed = new AbortController();
   const dialog = element("dialog", { class: "change", "aria-labelledby": "change-title" });
@@ -68,7 +68,7 @@ function confirm(key: Key, seen: number, to: Target, title: string, changed: () 
   const change = { key: toBase64(key), seen, to };
   const read = (masked: boolean) => post<Preview>("/api/preview", { ...change, masked });
   const preview = async () => {
-    // Who has typed the value has seen it.
+    // A value that the user has just typed does not need to be masked.
     const diff = await read(!(typeof to === "object" && "text" in to));
     const name = element("p", {}, element("code", {}, ...path(show(key))));
     return [name, differenceOf(diff, () => read(false)), ...(diff.warning ? [problem(diff.warning)] : [])];
@@ -82,31 +82,34 @@ function confirm(key: Key, seen: number, to: Target, title: string, changed: () 
   return confirmation({ title, action: isRisky ? "Delete" : "Write", isRisky, preview, act });
 }
 
-/** `seen` is the revision of the value that the page shows. */
+/** Deletes a key after confirmation. `seen` is the revision of the displayed value. */
 export async function remove(key: Key, seen: number, changed: () => void): Promise<void> {
   await confirm(key, seen, "deleted", "Delete this key?", changed);
 }
 
-/** Writes the value of a revision again. It is read at `readableAt`, because its own revision may be compacted. */
+/** Restores the value of an earlier revision. It is read at `readableAt`, because its own revision may be compacted. */
 export async function restore(key: Key, revision: number, readableAt: number, changed: () => void): Promise<void> {
   const current = await post<Stored>("/api/value", { key: toBase64(key) });
-  const title = `Return to revision ${number(revision)}?`;
+  const title = `Restore revision ${number(revision)}?`;
   await confirm(key, current?.mod_revision ?? 0, { revision: readableAt }, title, changed);
 }
 
-/** Text fields have only \n at the end of lines. None if the text could not be written back as it was. */
+/**
+ * Detects the line ending, so that it can be restored after a textarea has normalised it to \n. Returns undefined for
+ * mixed line endings or a lone \r, which could not be restored.
+ */
 function lineEnding(text: string): "\n" | "\r\n" | undefined {
   if (!text.includes("\r")) return "\n";
   return /\r(?!\n)|(?<!\r)\n/.test(text) ? undefined : "\r\n";
 }
 
-/** A string, an empty object or list, or one other character of JSON. */
+/** Matches a JSON string, an empty object or array, or any other single non-space character. */
 const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\{\}|\[\]|\S/g;
-/** Longer JSON is edited as it is stored. */
+/** JSON of this length or more is not indented for editing. */
 const INDENTED_MAX = 256 * 1024;
 const DEPTH_MAX = 40;
 
-/** JSON without white space, or None if the text is no JSON. Numbers and the order of fields stay. */
+/** Strips whitespace from JSON, preserving numbers and field order. Returns undefined if the text is not JSON. */
 function compact(text: string): string | undefined {
   try {
     JSON.parse(text);
@@ -129,7 +132,7 @@ function indented(json: string): string {
   });
 }
 
-/** Opens a text field with the value, or for a new key if there is none. */
+/** Opens an editor for the key's value, or for a new key if `key` is null. */
 export async function edit(key: Key | null, changed: (key: Key) => void): Promise<void> {
   let text = "";
   let seen = 0;

@@ -1,16 +1,19 @@
-// Keeps what is on the page current, and says how old it is when that fails.
+// Refreshes the displayed data periodically, and shows its age when refreshing fails.
 
 import { element, problem } from "./element.js";
 import { duration, time } from "./text.js";
 
-/** The pause between two reads. After a slow read it is so many times as long as that read, to spare the cluster. */
+/**
+ * The default delay between refreshes. To limit the load on the cluster, the delay after a slow refresh is
+ * `PAUSE_FACTOR` times its duration, up to `PAUSE_MAX_MILLIS`.
+ */
 const PAUSE_MILLIS = 2000;
 const PAUSE_FACTOR = 5;
 const PAUSE_MAX_MILLIS = 60_000;
-/** Older data says how old it is. */
-const LIVE_MILLIS = 5000;
+/** Data older than this is labelled with its age. */
+const STALE_MILLIS = 5000;
 
-/** The elements whose text depends on the time. */
+/** Maps each element with time-dependent text to the function that computes the text. */
 const texts = new WeakMap<Element, () => string>();
 
 function tick(ticking: Element): void {
@@ -20,7 +23,7 @@ function tick(ticking: Element): void {
 
 setInterval(() => document.querySelectorAll("[data-ticks]").forEach(tick), 500);
 
-/** Keeps the text of an element current while it is in the page. */
+/** Updates the text of an element periodically while it is in the document. */
 export function ticking(node: HTMLElement, text: () => string): HTMLElement {
   node.setAttribute("data-ticks", "");
   texts.set(node, text);
@@ -32,11 +35,13 @@ export const secondsSince = (at: number): number => Math.floor((Date.now() - at)
 
 export function loading(): HTMLElement {
   const start = Date.now();
-  const late = () => `The cluster has not responded for ${duration(secondsSince(start))}.`;
-  return ticking(element("p", { class: "quiet" }, ""), () => (Date.now() - start < LIVE_MILLIS ? "Loading…" : late()));
+  const timeoutText = () => `The cluster has not responded for ${duration(secondsSince(start))}.`;
+  return ticking(element("p", { class: "quiet" }, ""), () =>
+    Date.now() - start < STALE_MILLIS ? "Loading…" : timeoutText(),
+  );
 }
 
-/** Resolves after this time, but not while the page is hidden. Also resolves when the signal comes. */
+/** Resolves after the delay, once the page is visible. Resolves immediately when the signal aborts. */
 export function pause(millis: number, signal: AbortSignal): Promise<void> {
   return new Promise((resolve) => {
     const done = new AbortController();
@@ -53,13 +58,13 @@ export function pause(millis: number, signal: AbortSignal): Promise<void> {
   });
 }
 
-/** Says how old a part of the page is, unless it is live. */
+/** A label that shows the age of a part of the page. It is empty while the data is fresh. */
 export class Age {
   private readAt: number | undefined;
   private error = "";
   readonly element = ticking(element("p", { class: "age" }), () => this.text());
 
-  /** The data on the page is that of this time. */
+  /** Records when the displayed data was fetched. */
   read(at = Date.now()): void {
     [this.readAt, this.error] = [at, ""];
     tick(this.element);
@@ -69,18 +74,18 @@ export class Age {
     this.error = error instanceof Error ? error.message : String(error);
   }
 
-  get isOld(): boolean {
-    return this.readAt !== undefined && Date.now() - this.readAt > LIVE_MILLIS;
+  get isStale(): boolean {
+    return this.readAt !== undefined && Date.now() - this.readAt > STALE_MILLIS;
   }
 
   private text(): string {
-    if (this.readAt === undefined || !(this.isOld || this.error)) return "";
+    if (this.readAt === undefined || !(this.isStale || this.error)) return "";
     return `As of ${time(this.readAt)}, ${duration(secondsSince(this.readAt))} ago. ${this.error}`;
   }
 
   /**
-   * Calls `refresh` again and again, until the signal comes. It returns false if it has left old data on the page. A call
-   * begins only after the one before: a browser has only six connections to the console.
+   * Calls `refresh` repeatedly until the signal aborts. `refresh` returns false if it left stale data on the page.
+   * Calls never overlap, because a browser opens at most six connections to the console.
    */
   async follow(refresh: () => Promise<unknown>, signal: AbortSignal, minPause = PAUSE_MILLIS): Promise<void> {
     while (!signal.aborted) {
@@ -100,13 +105,13 @@ export class Age {
 
 const FOCUSABLE = "a, button, input, [tabindex]";
 
-/** Whether the user has selected a text in this element. New children would end the selection. */
+/** Whether the user has selected text in this element. Replacing its children would clear the selection. */
 export function hasSelection(parent: HTMLElement): boolean {
   const selection = getSelection();
   return selection?.isCollapsed === false && parent.contains(selection.anchorNode);
 }
 
-/** Lets `draw` replace the children of an element. The focus and the scrolling of tables stay. */
+/** Runs `draw` to replace an element's children, preserving the focus and the scroll position of tables. */
 export function redraw(parent: HTMLElement, draw: () => void): void {
   const controls = () => [...parent.querySelectorAll<HTMLElement>(FOCUSABLE)];
   const tables = () => [...parent.querySelectorAll(".wide")];
@@ -117,7 +122,7 @@ export function redraw(parent: HTMLElement, draw: () => void): void {
   if (index >= 0) controls()[index]?.focus({ preventScroll: true });
 }
 
-/** Gives an element new children, unless they look like the present ones. Returns false if the old ones must stay. */
+/** Replaces an element's children if they have changed. Returns false if a text selection prevented the update. */
 export function update(parent: HTMLElement, children: HTMLElement[]): boolean {
   const isSame = (child: HTMLElement, at: number) => child.isEqualNode(parent.children[at] ?? null);
   if (children.length === parent.childElementCount && children.every(isSame)) return true;
@@ -126,7 +131,7 @@ export function update(parent: HTMLElement, children: HTMLElement[]): boolean {
   return true;
 }
 
-/** A section whose content is read again and again. After a failure, it keeps the last content and says its age. */
+/** Creates a section that is refreshed periodically. After a failure, it keeps the last content and shows its age. */
 export function section(
   title: string,
   load: () => Promise<HTMLElement[]>,

@@ -1,4 +1,4 @@
-// The state of the cluster: members, latency, prefixes, leases and users.
+// The Cluster tab: members, latency, prefixes, leases and users.
 
 import { post } from "./api.js";
 import { loading, section, update } from "./clock.js";
@@ -14,8 +14,11 @@ interface Usage {
   is_cut: boolean;
 }
 
-/** For what costs the cluster more: sizes need many reads, and etcd writes each question about users to its log. */
-const RARE_MILLIS = 60_000;
+/**
+ * The refresh interval for expensive sections. Estimating sizes takes many reads, and etcd logs every request about
+ * users.
+ */
+const SLOW_REFRESH_MILLIS = 60_000;
 
 export function clusterView(separator: Key, signal: AbortSignal): HTMLElement {
   const list = element("div", {}, loading());
@@ -26,9 +29,9 @@ export function clusterView(separator: Key, signal: AbortSignal): HTMLElement {
     element("h1", { class: "unseen" }, "Cluster"),
     element("section", {}, element("h2", {}, "Members"), age, list),
     latency(signal),
-    section("Prefixes", () => usage(separator, signal), signal, RARE_MILLIS),
+    section("Prefixes", () => usage(separator, signal), signal, SLOW_REFRESH_MILLIS),
     section("Leases", () => leases(signal), signal),
-    section("Users and roles", () => users(signal), signal, RARE_MILLIS),
+    section("Users and roles", () => users(signal), signal, SLOW_REFRESH_MILLIS),
   );
 }
 
@@ -68,7 +71,7 @@ async function users(signal: AbortSignal): Promise<HTMLElement[]> {
   const { is_enabled, is_all, users: all, roles } = await post<Users>("/api/users", {}, signal);
   const text = !is_enabled
     ? "Authentication is disabled: all clients have full access."
-    : `Authentication is enabled.${is_all ? "" : " Only root sees the other users."}`;
+    : `Authentication is enabled.${is_all ? "" : " Only root can list other users."}`;
   const state = quiet(text);
   if (all.length + roles.length === 0) return [state];
   const rights = (permissions: Permission[]) =>
@@ -103,6 +106,6 @@ async function usage(separator: Key, signal: AbortSignal): Promise<HTMLElement[]
     number(keys),
     share(bytes, max, `${is_estimate ? "about " : ""}${size(bytes)}`),
   ]);
-  const text = `Newest revisions only; sizes are estimated from a few values.${is_cut ? " There are more prefixes." : ""}`;
+  const text = `Newest revisions only; sizes are estimated from a few values.${is_cut ? " Some prefixes are not shown." : ""}`;
   return [table(["Prefix", "Keys", "Size"], rows, "Usage"), quiet(text)];
 }

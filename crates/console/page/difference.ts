@@ -1,4 +1,4 @@
-// The lines in which two values differ.
+// Renders a line-by-line diff of two values.
 
 import { button, element, problem, quiet } from "./element.js";
 
@@ -12,14 +12,17 @@ export interface Difference {
 }
 
 const CLASSES: Record<string, string> = { "+": "added", "-": "removed", "@": "left-out", " ": "same" };
-/** Characters that nobody would see, or that would change the order of others. Many scripts need the two joiners. */
+/**
+ * Matches invisible characters, and those that reorder the surrounding text. The zero-width joiner and non-joiner are
+ * excluded, because many writing systems need them.
+ */
 const INVISIBLE = /(?!\t|\u200c|\u200d)[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
 
 function codeOf(character: string): string {
   return `<U+${character.codePointAt(0)?.toString(16).toUpperCase().padStart(4, "0")}>`;
 }
 
-/** The data of a Secret is hidden until a click. `unmasked` reads the difference with it. */
+/** Renders a diff. A Secret's data stays masked until the user reveals it, which calls `unmasked`. */
 export function differenceOf(difference: Difference, unmasked: () => Promise<Difference>): HTMLElement {
   if (!difference.is_masked) return linesOf(difference);
   const reveal = async () => {
@@ -38,10 +41,10 @@ export function differenceOf(difference: Difference, unmasked: () => Promise<Dif
   return container;
 }
 
-/** Marks are texts, so that nobody needs to see the colours. */
+/** Prefixes each changed line with + or -, so that the diff is readable without colour. */
 function linesOf({ lines, is_cut, has_other_end }: Difference): HTMLElement {
   const spans = lines.map(({ mark, text }) => {
-    const shown = mark === "@" ? counted(Number(text), "equal line") : `${mark} ${text.replace(INVISIBLE, codeOf)}`;
+    const shown = mark === "@" ? counted(Number(text), "unchanged line") : `${mark} ${text.replace(INVISIBLE, codeOf)}`;
     return element("span", { class: CLASSES[mark] }, `${shown}\n`);
   });
   const note = (text: string) => spans.push(element("span", { class: "left-out" }, `${text}\n`));

@@ -1,11 +1,11 @@
-// Builds elements. Texts always become text nodes, so data cannot become markup.
+// Helpers that build DOM elements. Strings always become text nodes, so data is never interpreted as markup.
 
 import { type Key, show, toBase64 } from "./text.js";
 
 type Child = Node | string | null | undefined | false;
 type Properties = Record<string, unknown>;
 
-/** Makes an element. Properties that begin with "on" are listeners; the others are attributes. */
+/** Creates an element. Properties that begin with "on" become event listeners, and the others become attributes. */
 export function element<Name extends keyof HTMLElementTagNameMap>(
   name: Name,
   properties: Properties = {},
@@ -25,10 +25,10 @@ export function element<Name extends keyof HTMLElementTagNameMap>(
   return node;
 }
 
-/** A name with more parts is shown as one. */
+/** A key name with more segments than this is rendered as a single element. */
 const PARTS_MAX = 200;
 
-/** The name of a key. Its parts keep their order, also if they are written from right to left. */
+/** Renders a key name. Each segment is isolated, so that right-to-left text cannot reorder the segments. */
 export function path(name: string): HTMLElement[] {
   const parts = name.split(/(\/)/);
   return parts.length > PARTS_MAX ? [element("bdi", {}, name)] : parts.map((part) => element("bdi", {}, part));
@@ -45,7 +45,7 @@ export function button(text: string, onclick: () => void, properties: Properties
   return element("button", { type: "button", onclick, ...properties }, text);
 }
 
-/** One of several choices, of which one is always made. */
+/** Creates a group of radio buttons, one of which is always selected. */
 export function choice<Value extends string>(
   label: string,
   values: [Value, string][],
@@ -78,7 +78,7 @@ export function table(headers: string[], rows: Child[][], label: string): HTMLEl
   );
 }
 
-/** A figure, with a bar that compares it with the largest one. */
+/** Renders a number with a bar that shows its size relative to `max`. */
 export function share(value: number, max: number, figure: string): HTMLElement {
   return element("span", { class: "share" }, element("meter", { min: 0, max, value, "aria-hidden": "true" }), figure);
 }
@@ -86,7 +86,7 @@ export function share(value: number, max: number, figure: string): HTMLElement {
 const NOTICE_MILLIS = 5000;
 let hideTimer = 0;
 
-/** Tells something for a short time, also to screen readers. */
+/** Shows a brief notification, which screen readers also announce. */
 export function notify(text: string): void {
   const notice = document.getElementById("notice");
   if (!notice) return;

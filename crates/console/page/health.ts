@@ -1,6 +1,7 @@
-// The health of the cluster, above every view: its state, what is wrong, and the next step. The crate `etched-status` has the rules.
+// The health banner above every tab: the cluster's state, its problems, and suggested next steps. The rules are in the
+// `etched-status` crate.
 //
-// The members are read every few seconds. The views of the cluster and of its load use the same samples.
+// The members are sampled every few seconds. The Cluster and Load tabs use the same samples.
 
 import { post } from "./api.js";
 import { Age, pause, update } from "./clock.js";
@@ -33,7 +34,7 @@ export interface Member {
   metrics: Metrics | null;
 }
 
-/** A member in the report. */
+/** A member's row in the status report. */
 export interface Row {
   id: string;
   role: string | null;
@@ -58,7 +59,7 @@ interface Finding {
   command: string;
 }
 
-/** The same as the output of `etchedutl status -w json`. */
+/** The report that `etchedutl status -w json` prints. */
 interface Report {
   health: keyof typeof BADGES;
   summary: string;
@@ -77,13 +78,16 @@ export interface Sample {
   report: Report;
 }
 
-/** A sample itself takes a second or more. */
+/** The delay between samples. Taking a sample adds at least another second. */
 const PAUSE_MILLIS = 1000;
-/** The pause once there are two samples, which rates need. It keeps the load of an idle page low. */
+/**
+ * The delay once the cluster is settled and there are two samples to compute rates from. It keeps the load from an idle
+ * page low.
+ */
 const IDLE_PAUSE_MILLIS = 3500;
-/** Samples that are kept. */
-const SAMPLES = 6;
-/** The text and the class. */
+/** The number of samples to keep. */
+const SAMPLES_MAX = 6;
+/** The label and CSS class for each health state. */
 const BADGES = {
   healthy: ["healthy", "good"],
   degraded: ["not healthy", "bad"],
@@ -93,11 +97,11 @@ const BADGES = {
 
 export const responds = (member: Member): boolean => member.responds;
 
-/** The further findings that the user has opened. They stay open when the banner is drawn again. */
+/** The findings that the user has expanded. They stay expanded when the banner is redrawn. */
 const opened = new Set<string>();
 
-/** The worst finding is shown in full. The others show their cause, and the rest after a click. */
-function paragraph(finding: Finding, index: number): HTMLElement {
+/** Renders a finding. The most severe one is shown in full, and the others are collapsed to their summary. */
+function renderFinding(finding: Finding, index: number): HTMLElement {
   const { id, memberId, severity, summary, evidence, advice, command } = finding;
   const style = severity === "critical" ? "finding fault" : "finding";
   const cause = element("strong", {}, summary);
@@ -115,11 +119,11 @@ function paragraph(finding: Finding, index: number): HTMLElement {
 }
 
 function unknown(reason: string): HTMLElement {
-  return element("p", { class: "note" }, element("strong", {}, "The health is not known."), ` ${reason}`);
+  return element("p", { class: "note" }, element("strong", {}, "The cluster's health is unknown."), ` ${reason}`);
 }
 
 function lines({ members, report }: Sample): HTMLElement[] {
-  const nodes = [...report.findings, ...report.notes].map(paragraph);
+  const nodes = [...report.findings, ...report.notes].map(renderFinding);
   if (report.health !== "healthy") nodes.unshift(element("p", { class: "verdict" }, report.summary));
   const unseen = report.unseen.filter(({ isEssential }) => isEssential).map(({ text }) => text);
   if (report.health === "unknown") nodes.push(unknown(`Not seen: ${unseen.join(" ")}`));
@@ -130,13 +134,13 @@ function lines({ members, report }: Sample): HTMLElement[] {
 }
 
 class Health {
-  /** The newest one is the last. */
+  /** The recent samples, oldest first. */
   readonly samples: Sample[] = [];
-  /** Why the last sample could not be read. */
+  /** The error from the last attempt to take a sample, if it failed. */
   private error: unknown;
   private readonly listeners = new Set<() => void>();
 
-  /** Calls `draw` now and after each sample, until the signal comes. Returns the line that says the age of the sample. */
+  /** Calls `draw` now and after each sample, until the signal aborts. Returns a label that shows the sample's age. */
   listen(draw: (sample: Sample) => unknown, signal: AbortSignal): HTMLElement {
     const age = new Age();
     const listener = () => {
@@ -150,7 +154,7 @@ class Health {
     return age.element;
   }
 
-  /** Runs to the end of the page. */
+  /** Takes samples and updates the banner until the page is closed. */
   async run(list: HTMLElement, state: HTMLElement): Promise<void> {
     const never = new AbortController().signal;
     while (true) {
@@ -168,7 +172,7 @@ class Health {
     try {
       const sample = { ...(await post<Omit<Sample, "at">>("/api/members", {})), at: Date.now() };
       this.error = undefined;
-      if (this.samples.push(sample) > SAMPLES) this.samples.shift();
+      if (this.samples.push(sample) > SAMPLES_MAX) this.samples.shift();
       return lines(sample);
     } catch (error) {
       this.error = error;

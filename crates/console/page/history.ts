@@ -1,4 +1,4 @@
-// The history of one key: first what the cluster has, then what the backup has.
+// The history of one key, read first from the cluster and then from the backup.
 
 import { type About, ApiError, COMPACTED, post } from "./api.js";
 import { restore } from "./change.js";
@@ -8,7 +8,7 @@ import { button, element, problem, quiet } from "./element.js";
 import { type Key, number, size, time, toBase64 } from "./text.js";
 import { fetchTimes } from "./time.js";
 
-/** The newest manager that a Kubernetes object names. */
+/** The most recent entry in a Kubernetes object's `managedFields`. */
 export interface Change {
   manager: string;
   time: string;
@@ -42,43 +42,45 @@ interface Page {
   is_sampled: boolean;
 }
 
-/** What a history is about. */
+/** The key to display, and the context that its views need. */
 export interface Subject {
   about: About;
   key: Key;
-  /** The newest revision that is shown; 0 is the present. */
+  /** The newest revision to show, or 0 for the current one. */
   revision: number;
-  /** The address of the key as of a revision. */
+  /** Returns the URL of the key at a revision. */
   address(revision: number): string;
-  /** The address of the tree with the folder of the key as of a revision. */
+  /** Returns the URL of the key's folder at a revision. */
   folderAddress(revision: number): string;
   /** Called after the key was written. */
   changed(): void;
-  /** Ends the requests when something else is shown. */
+  /** Aborts the requests when the user navigates away. */
   signal: AbortSignal;
 }
 
-/** Entries after which the user must ask for more. */
-const ENTRIES = 20;
+/** The number of entries to load before the user must ask for more. */
+const PAGE_ENTRIES = 20;
 
 export class History {
   private readonly list = element("ol", { class: "history" });
   private readonly end = element("div", { "aria-live": "polite" });
   readonly element = element("section", { "aria-label": "History", tabindex: -1 }, this.list, this.end);
-  /** The entries that name a manager, with the element of the name. */
+  /** The field managers listed so far, each with the element that displays its name. */
   private managers: [Change, HTMLElement][] = [];
   private newest: Put | Deletion | undefined;
-  /** Takes the time of each revision on the last page that has none yet. */
-  private untimed = new Map<number, (at: number) => void>();
+  /** For each revision on the latest page, a callback that fills in its time once it is known. */
+  private timeCallbacks = new Map<number, (at: number) => void>();
   private isSampled = false;
   private isThorough = false;
 
   constructor(private readonly subject: Subject) {}
 
-  /** Whether the user has opened more than the newest revision. */
+  /** Whether the user has expanded an older revision, loaded more entries, or started a full search. */
   get isInUse(): boolean {
     return (
-      this.isThorough || this.list.childElementCount > ENTRIES || this.list.querySelector("li + li [open]") !== null
+      this.isThorough ||
+      this.list.childElementCount > PAGE_ENTRIES ||
+      this.list.querySelector("li + li [open]") !== null
     );
   }
 
@@ -92,7 +94,7 @@ export class History {
 
   private async loadMore(from: Cursor): Promise<void> {
     const { key, signal } = this.subject;
-    const limit = this.list.childElementCount + ENTRIES;
+    const limit = this.list.childElementCount + PAGE_ENTRIES;
     let cursor = from;
     try {
       while (true) {
@@ -113,7 +115,7 @@ export class History {
     }
   }
 
-  /** A button below the list. It disappears when it is used, so the history takes the focus. */
+  /** Creates a button for the end of the list. A click removes the button, so the focus moves to the history. */
   private action(text: string, act: () => Promise<void>): HTMLElement {
     return button(text, () => {
       this.element.focus({ preventScroll: true });
@@ -131,8 +133,8 @@ export class History {
       if (this.list.childElementCount === 0 && line instanceof HTMLDetailsElement) line.open = true;
       this.list.append(element("li", {}, line));
     }
-    if (this.subject.about.has_backup && !inBackup) void fetchTimes(this.untimed, this.subject.signal);
-    this.untimed = new Map();
+    if (this.subject.about.has_backup && !inBackup) void fetchTimes(this.timeCallbacks, this.subject.signal);
+    this.timeCallbacks = new Map();
   }
 
   private finish({ next, is_compacted }: Page): void {
@@ -148,7 +150,7 @@ export class History {
         return this.start();
       };
       const text =
-        "Where the key was missing, only some revisions were searched. It may have existed there for a short time.";
+        "Periods in which the key was missing were only sampled, so a short-lived version may not be listed.";
       parts.push(quiet(text), this.action("Search every revision", search));
     }
     this.end.replaceChildren(...parts);
@@ -161,8 +163,9 @@ export class History {
   }
 
   /**
-   * Who made a revision. An object keeps its managers if it is written past the API server, as by a restore. So a name
-   * counts only in the oldest revision that has it, and only if no older revision has a later one.
+   * Renders the writer of a revision. A write that bypasses the API server, such as a restore, leaves the object's
+   * `managedFields` as they were. A manager is therefore credited only with the oldest revision that lists it, and only
+   * if no older revision lists a more recent one.
    */
   private author({ change }: Put): HTMLElement | null {
     if (!change) return null;
@@ -175,21 +178,21 @@ export class History {
       "span",
       {},
       element("strong", {}, element("bdi", {}, change.manager)),
-      // The backup knows the time of each change.
+      // With a backup, the entry already shows the time of the change.
       !this.subject.about.has_backup && ` ${time(change.time)}`,
     );
     this.managers.push([change, name]);
     return name;
   }
 
-  /** One revision in the history. Its difference is loaded when it is opened. */
+  /** Renders one revision. Its diff is loaded when the user expands it. */
   private entry(entry: Put | Deletion, inBackup: boolean): HTMLElement {
     this.newest ??= entry;
     const content = element("div", {});
     const put = entry.kind === "put" ? entry : undefined;
     const what = !put ? "deleted" : put.version === 1 ? "created" : `version ${number(put.version)}`;
     const when = element("time", {}, entry.time !== null && time(entry.time));
-    this.untimed.set(entry.revision, (at) => when.replaceChildren(time(at)));
+    this.timeCallbacks.set(entry.revision, (at) => when.replaceChildren(time(at)));
     const ontoggle = () => {
       if (details.open && content.childElementCount === 0) void this.compare(entry, content);
     };
@@ -232,7 +235,7 @@ export class History {
     }
   }
 
-  /** `before` is the last revision that had the key. */
+  /** `before` is the last revision at which the key existed. */
   private deletionActions(before: number): HTMLElement {
     const { about, key, folderAddress, changed } = this.subject;
     return element(

@@ -1,4 +1,4 @@
-// One key: its value in several formats, or its history.
+// The pane for a single key, which shows its value in several formats, or its history.
 
 import { post } from "./api.js";
 import { edit, remove } from "./change.js";
@@ -36,7 +36,7 @@ interface KeyDetails {
 
 const FIRST_PAUSE_MILLIS = 1000;
 
-/** What is shown of a key. Unless it is shown as of a revision, it follows the changes of the key. */
+/** Displays a key, and refreshes when the key changes unless a fixed revision was requested. */
 export class KeyPane {
   readonly element = element("article", { class: "key" });
   private readonly body = element("div", { class: "body" });
@@ -45,7 +45,7 @@ export class KeyPane {
   private extent = { whole: false, managed: false, masked: true };
   private readonly age = new Age();
 
-  private readonly update = button("Show the change", () => void this.reload().then(() => this.age.read()), {
+  private readonly reloadButton = button("Show the change", () => void this.reload().then(() => this.age.read()), {
     hidden: true,
   });
   private history: History | undefined;
@@ -66,18 +66,18 @@ export class KeyPane {
       void pause(FIRST_PAUSE_MILLIS, signal).then(() => this.age.follow(() => this.refresh(), signal));
   }
 
-  /** Reads the key, if it has changed. Returns false if the page keeps what it shows. */
+  /** Reloads the key if it has changed. Returns false if the outdated value stays on the page. */
   private async refresh(): Promise<boolean> {
     const { key, signal } = this.subject;
     const isFirst = !this.element.contains(this.body);
     if (!isFirst) {
-      const now = await post<{ mod_revision: number }>("/api/revisions", { key: toBase64(key) }, signal);
-      if (now.mod_revision === (this.shown?.mod_revision ?? 0)) return true;
-      // The user is working with what is shown.
+      const latest = await post<{ mod_revision: number }>("/api/revisions", { key: toBase64(key) }, signal);
+      if (latest.mod_revision === (this.shown?.mod_revision ?? 0)) return true;
+      // Do not replace the content while the user is working with it.
       const isReading = this.tab === "history" && this.history?.isInUse;
       if (isReading || hasSelection(this.element) || document.querySelector("dialog")) {
         this.age.failed("The key has since changed.");
-        this.update.hidden = false;
+        this.reloadButton.hidden = false;
         return false;
       }
     }
@@ -97,7 +97,7 @@ export class KeyPane {
     if (!this.shown) this.tab = "history";
     else if (!before && this.history) this.tab = "value";
     this.history = undefined;
-    this.update.hidden = true;
+    this.reloadButton.hidden = true;
     redraw(this.element, () => this.draw());
   }
 
@@ -147,15 +147,15 @@ export class KeyPane {
     this.element.replaceChildren(
       this.heading(),
       this.age.element,
-      this.update,
+      this.reloadButton,
       element("p", { class: "facts" }, ...facts.filter(Boolean).map((fact) => element("span", {}, fact))),
-      element("div", { class: "bar" }, shown && choice("Show", tabs, this.tab, choose), ...this.changes()),
+      element("div", { class: "bar" }, shown && choice("Show", tabs, this.tab, choose), ...this.editButtons()),
       this.body,
     );
     this.drawBody();
   }
 
-  private changes(): HTMLElement[] {
+  private editButtons(): HTMLElement[] {
     const { shown } = this;
     const { about, key, revision, changed } = this.subject;
     if (!about.may_write || !shown || revision !== 0) return [];
@@ -177,12 +177,15 @@ export class KeyPane {
     this.body.replaceChildren(this.history.element);
   }
 
-  /** Loads and draws the value again. The control that was used is then a new one, and gets the focus. */
+  /**
+   * Reloads and redraws the value. This replaces the control that the user activated, so its replacement, which the
+   * selector `control` matches, receives the focus.
+   */
   private async reloadValue(control: string): Promise<void> {
     const before = this.shown?.mod_revision;
     this.shown = await this.load(this.extent);
     if (this.shown?.mod_revision !== before) this.history = undefined;
-    // A Secret can be edited only while its data is shown.
+    // Redraw the buttons too, because a Secret can be edited only while it is unmasked.
     this.draw();
     this.body.querySelector<HTMLElement>(control)?.focus();
   }

@@ -1,7 +1,7 @@
-// How long the members need to sync their logs: each write waits for a majority of them.
+// The chart of WAL fsync latency. Every write waits for an fsync on a majority of the members.
 //
-// The members count their syncs by duration since their start. The differences between two samples give the syncs of the
-// time between them.
+// Each member exports a cumulative histogram of fsync durations. Subtracting two samples gives the histogram for the
+// interval between them.
 
 import { update } from "./clock.js";
 import { element, quiet } from "./element.js";
@@ -14,22 +14,22 @@ interface Point {
   millis: number;
 }
 
-/** The plot begins with the first measurement, but it covers at least the shorter and at most the longer time. */
-const SHORTEST_MILLIS = 60 * 1000;
-const SHOWN_MILLIS = 10 * 60 * 1000;
+/** The chart starts at the first measurement, but its time span is clamped to these bounds. */
+const SPAN_MIN_MILLIS = 60 * 1000;
+const SPAN_MAX_MILLIS = 10 * 60 * 1000;
 const WIDTH_MAX = 720;
 const HEIGHT = 150;
 const TOP = 8;
 const BOTTOM = 20;
 const LEFT = 60;
 
-/** By the id of the member. They are collected also while another view is open. */
+/** The data points by member ID. Collection continues while another tab is open. */
 const points = new Map<string, Point[]>();
 
 health.listen(({ at, members }) => {
   const [previous, latest] = health.samples.slice(-2);
   for (const { id, metrics } of members) {
-    const series = (points.get(id) ?? []).filter((point) => point.at > at - SHOWN_MILLIS);
+    const series = (points.get(id) ?? []).filter((point) => point.at > at - SPAN_MAX_MILLIS);
     const before = new Map(previous?.members.find((member) => member.id === id)?.metrics?.syncs);
     const since = (metrics?.syncs ?? []).map(([limit, count]): [string, number] => [
       limit,
@@ -54,11 +54,11 @@ function draw({ at, members }: Sample, available: number): HTMLElement[] {
   const legend = members.map((member, line) => {
     const last = points.get(member.id)?.at(-1);
     const now = last?.at === at ? `${format(last.millis)} ms` : "no recent writes";
-    const value = member.metrics ? now : responds(member) ? "no metrics" : "no answer";
+    const value = member.metrics ? now : responds(member) ? "no metrics" : "no response";
     return element("li", { class: `line-${line % 5}` }, `${member.name || member.id}: ${value}`);
   });
   const lines = members.map(({ id }) => points.get(id) ?? []);
-  // On a narrow screen the plot has fewer units, so that its texts keep their size.
+  // Shrink the viewBox on a narrow screen, so that the labels are not scaled down.
   const width = Math.min(available || WIDTH_MAX, WIDTH_MAX);
   const chart = lines.flat().length > 0 ? plot(lines, at, width) : "Nothing was written since this page was opened.";
   return [
@@ -71,7 +71,7 @@ function plot(lines: Point[][], now: number, width: number): SVGElement {
   const highest = Math.max(1, ...lines.flat().map(({ millis }) => millis * 1.1));
   const power = 10 ** Math.floor(Math.log10(highest));
   const max = power * ([1, 2, 4].find((step) => step * power >= highest) ?? 10);
-  const span = Math.max(SHORTEST_MILLIS, ...lines.flat().map(({ at }) => now - at));
+  const span = Math.max(SPAN_MIN_MILLIS, ...lines.flat().map(({ at }) => now - at));
   const x = (at: number) => (LEFT + (width - 4 - LEFT) * (1 - (now - at) / span)).toFixed(1);
   const y = (millis: number) => TOP + (HEIGHT - BOTTOM - TOP) * (1 - millis / max);
   const chart = shape("svg", { viewBox: `0 0 ${width} ${HEIGHT}`, class: "plot", "aria-hidden": "true" });
@@ -83,7 +83,7 @@ function plot(lines: Point[][], now: number, width: number): SVGElement {
     chart.append(shape("text", { x: x(now - ago), y: HEIGHT - 3 }, `${duration(Math.round(ago / 1000))} ago`));
   for (const [line, series] of lines.entries()) {
     const coords = series.map((point) => `${x(point.at)},${y(point.millis).toFixed(1)}`);
-    // The line of a single point has no length, but its round ends are drawn.
+    // Repeat the last point, so that a single point forms a zero-length line whose round caps are visible.
     chart.append(shape("polyline", { points: [...coords, coords.at(-1) ?? ""].join(" "), class: `line-${line % 5}` }));
   }
   return chart;
@@ -98,7 +98,7 @@ function shape(name: string, properties: Record<string, string | number>, text =
   return node;
 }
 
-/** The limit below which 99 of 100 syncs are, on a straight line between the limits of its bucket. */
+/** Estimates the 99th percentile in milliseconds, by linear interpolation within its bucket. */
 function percentile(buckets: [string, number][]): number | undefined {
   const total = buckets.at(-1)?.[1] ?? 0;
   if (total <= 0) return undefined;

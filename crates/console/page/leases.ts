@@ -1,4 +1,4 @@
-// Leases with their keys, and locks and elections with their queues.
+// The Leases tab: leases with their keys, and locks and elections with their queues.
 
 import { type About, post } from "./api.js";
 import { confirmation } from "./change.js";
@@ -20,27 +20,28 @@ interface Lock {
   queue: { key: string; create_revision: number; value: string; lease: Lease | null }[];
 }
 
-/** Leases whose last answer is remembered. With more, all are forgotten. */
-const REMEMBERED_MAX = 5000;
-/** When each lease ends, how long that was at the last look, and whether the page has seen a renewal. */
+/** The maximum number of entries in `latest`. The map is cleared when it grows larger. */
+const TRACKED_LEASES_MAX = 5000;
+/** For each lease: when it was last read, its TTL at that time, and whether a renewal has been observed. */
 const latest = new Map<string, { at: number; seconds: number; isRenewed: boolean }>();
 
 export const leaseLink = (id: string, text = id): HTMLElement =>
   element("a", { href: `#/leases/${id}` }, element("code", {}, text));
 
-/** Counts down between two answers. */
+/** Renders a lease's TTL, and counts it down between responses. */
 function timeLeft({ id, seconds }: Lease): HTMLElement {
   const [before, at] = [latest.get(id), Date.now()];
-  // The cluster rounds to seconds, and an answer needs time. Only a longer time is a renewal for sure.
+  // TTLs are rounded to seconds and responses can be delayed, so an unchanged TTL indicates a renewal only after
+  // several seconds.
   const isRenewed =
     before !== undefined &&
     (before.isRenewed || seconds > before.seconds || (seconds === before.seconds && at - before.at > 4000));
-  if (latest.size > REMEMBERED_MAX) latest.clear();
+  if (latest.size > TRACKED_LEASES_MAX) latest.clear();
   latest.set(id, { at, seconds, isRenewed });
   return ticking(element("span"), () => {
     const last = latest.get(id) ?? { at, seconds, isRenewed };
     const left = last.seconds - Math.floor((Date.now() - last.at) / 1000);
-    return left < 0 ? "expired, unless it was renewed" : `${duration(left)}${last.isRenewed ? ", was renewed" : ""}`;
+    return left < 0 ? "expired, unless it was renewed" : `${duration(left)}${last.isRenewed ? " (renewed)" : ""}`;
   });
 }
 
@@ -53,7 +54,10 @@ export async function leases(signal: AbortSignal): Promise<HTMLElement[]> {
   if (count === 0) return [quiet("There are no leases.")];
   const rows = soonest.map((lease) => [leaseLink(lease.id), timeLeft(lease), duration(lease.granted_seconds)]);
   const caption = asked < count ? `Next to expire, of ${number(asked)} checked:` : "Next to expire:";
-  return [quiet(`${counted(count, "lease")}. ${caption}`), table(["Lease", "Ends in", "Granted for"], rows, "Leases")];
+  return [
+    quiet(`${counted(count, "lease")}. ${caption}`),
+    table(["Lease", "Expires in", "Granted for"], rows, "Leases"),
+  ];
 }
 
 function keysOf({ count, keys }: NonNullable<LeaseKeys>): HTMLElement[] {
@@ -61,7 +65,7 @@ function keysOf({ count, keys }: NonNullable<LeaseKeys>): HTMLElement[] {
   const items = keys.map((key) => element("li", {}, keyLink(fromBase64(key))));
   return [
     quiet(`It has ${counted(count, "key")}${count > keys.length ? `. These are the first ${keys.length}:` : "."}`),
-    element("ul", { class: "names", "aria-label": "Keys of the lease" }, ...items),
+    element("ul", { class: "names", "aria-label": "Attached keys" }, ...items),
   ];
 }
 
@@ -70,7 +74,7 @@ function revoke(id: string): Promise<void> {
     const lease = await post<LeaseKeys>("/api/lease", { id });
     if (!lease) throw new Error("This lease has expired or was revoked.");
     const text =
-      "Its keys are deleted, and its locks pass to the next client. Its owner may still act as if it held them.";
+      "Its keys will be deleted, and its locks will pass to the next client. Its owner may still act as if it held them.";
     return [element("p", {}, text), ...keysOf(lease)];
   };
   const act = async () => {
@@ -98,7 +102,7 @@ function revokeControl(about: About, id: string): HTMLElement {
 async function lease(about: About, id: string, signal: AbortSignal): Promise<HTMLElement[]> {
   const found = await post<LeaseKeys>("/api/lease", { id }, signal);
   if (!found) return [element("p", {}, "This lease has expired, was revoked, or never existed.")];
-  const times = element("p", {}, `Granted for ${duration(found.granted_seconds)}. Ends in `, timeLeft(found), ".");
+  const times = element("p", {}, `Granted for ${duration(found.granted_seconds)}. Expires in `, timeLeft(found), ".");
   return [times, ...keysOf(found), revokeControl(about, found.id)];
 }
 
@@ -116,12 +120,12 @@ function lock(about: About, { name, count, queue }: Lock): HTMLElement {
     held ? leaseLink(held.id) : "none",
     held ? timeLeft(held) : "never",
   ]);
-  const headers = ["Place", "Key", ...(isElection ? ["Value"] : []), "Since", "Lease", "Ends in"];
+  const headers = ["Position", "Key", ...(isElection ? ["Value"] : []), "Since", "Lease", "Expires in"];
   const holder = queue[0]?.lease;
   const next = holder
     ? `It is released when the ${isElection ? "leader" : "holder"} gives it up, or when its lease expires. If the lease is being renewed, its client is still running.`
     : "The first key has no lease, so it stays until somebody deletes it.";
-  // A lock of one key does not show who waits.
+  // A lock that consists of one fixed key has no queue, so clients may be waiting for it unseen.
   const mayBlock = count > 1 || queue[0]?.key === name;
   return element(
     "div",
@@ -145,7 +149,7 @@ async function locks(about: About, name: Key | undefined, signal: AbortSignal): 
   ];
 }
 
-/** With `id` it shows one lease, and with `name` one lock. */
+/** Shows a single lease if `id` is set, a single lock if `name` is set, and an overview otherwise. */
 export function leasesView(about: About, id: string, name: Key | undefined, signal: AbortSignal): HTMLElement {
   const field = element("input", {
     type: "search",

@@ -1,11 +1,11 @@
-// Changes as they arrive, and how often the keys below a prefix change.
+// The Live tab: events as they arrive, and the rate of change under a prefix.
 
 import { button, element, keyLink, problem } from "./element.js";
 import { type Event, Rates, type WatchBatch, watch } from "./rates.js";
 import { clockTime, counted, fromBase64, type Key, parse, query, show, size } from "./text.js";
 
-/** Events that stay on the page. */
-const EVENTS = 200;
+/** The maximum number of events in the list. */
+const EVENTS_MAX = 200;
 const WAITING = "Waiting for changes…";
 
 export class Live {
@@ -17,7 +17,7 @@ export class Live {
   private paused = new AbortController();
   private isRunning = false;
   private pending: { event: Event; at: number }[] = [];
-  /** Set when the cluster has begun the watch. */
+  /** The redraw timer, or 0 until the cluster has created the watch. */
   private timer = 0;
   private next = 0;
 
@@ -60,9 +60,9 @@ export class Live {
           "div",
           {},
           title("Changes per second"),
-          this.rates.ofFolders,
+          this.rates.folderTable,
           title("Most written keys"),
-          this.rates.ofKeys,
+          this.rates.keyTable,
         ),
       ),
     );
@@ -88,14 +88,14 @@ export class Live {
   private receive({ events, revision, end }: WatchBatch): void {
     if (revision > 0) this.next = revision + 1;
     if (this.timer === 0 && end === null) {
-      // Once in a second, so that thousands of events do not keep the page busy.
+      // Redraw only once per second, so that thousands of events do not make the page unresponsive.
       this.timer = window.setInterval(() => this.draw(), 1000);
       this.draw();
     }
     for (const event of events) {
       this.rates.count(event);
       this.pending.unshift({ event, at: Date.now() });
-      if (this.pending.length > EVENTS) this.pending.length = EVENTS;
+      if (this.pending.length > EVENTS_MAX) this.pending.length = EVENTS_MAX;
     }
   }
 
@@ -121,6 +121,6 @@ export class Live {
     });
     this.pending = [];
     this.list.prepend(...rows);
-    while (this.list.childElementCount > EVENTS) this.list.lastElementChild?.remove();
+    while (this.list.childElementCount > EVENTS_MAX) this.list.lastElementChild?.remove();
   }
 }

@@ -1,6 +1,7 @@
-// Who causes the load: clients, calls, keys and watchers.
+// The Load tab: the busiest clients, RPCs and keys, and lagging watchers.
 //
-// The members count since their start, so a rate is the difference between two samples. Only etched counts for each client.
+// The members' counters are cumulative, so rates come from the difference between two samples. Only etched has
+// per-client counters.
 
 import { pause, update } from "./clock.js";
 import { element, quiet, share, table } from "./element.js";
@@ -8,10 +9,10 @@ import { health, type Member, type Metrics, type Sample } from "./health.js";
 import { Rates, type WatchBatch, watch } from "./rates.js";
 import { counted, type Key, number, size } from "./text.js";
 
-const ROWS = 20;
+const ROWS_MAX = 20;
 const RETRY_MILLIS = 3000;
 
-/** Sums over all members how fast each of these counters grows. None before the second sample. */
+/** Returns each counter's rate per second, summed over all members, or undefined until there are two samples. */
 function rates(counters: (metrics: Metrics) => [string, number][]): Map<string, number> | undefined {
   if (health.samples.length < 2) return undefined;
   const sums = new Map<string, number>();
@@ -24,7 +25,7 @@ function rates(counters: (metrics: Metrics) => [string, number][]): Map<string, 
     const before = new Map(counters(old));
     for (const [name, count] of counters(metrics)) {
       const earlier = before.get(name) ?? 0;
-      // A counter begins again after a restart.
+      // Counters are reset when a member restarts.
       const added = count >= earlier ? count - earlier : count;
       sums.set(name, (sums.get(name) ?? 0) + (added * 1000) / (now.at - first.at));
     }
@@ -37,10 +38,10 @@ const topRates = (all: Map<string, number>) =>
   [...all]
     .filter(([, rate]) => rate > 0)
     .sort((a, b) => b[1] - a[1])
-    .slice(0, ROWS);
+    .slice(0, ROWS_MAX);
 
-/** Says which members are missing in a table of clients. */
-function gaps(members: Member[], what: string): HTMLElement[] {
+/** Returns notes about the members that provide no per-client data. */
+function missingDataNotes(members: Member[], what: string): HTMLElement[] {
   const onEtcd = members.filter(({ metrics }) => metrics?.is_etched === false);
   const missing = members.filter(({ metrics }) => !metrics);
   return [
@@ -50,7 +51,7 @@ function gaps(members: Member[], what: string): HTMLElement[] {
 }
 
 function clients({ members }: Sample): HTMLElement[] {
-  const notes = gaps(members, "which client sends the requests. The calls and keys below may identify it");
+  const notes = missingDataNotes(members, "which client sends the requests. The calls and keys below may identify it");
   if (!members.some(({ metrics }) => metrics?.is_etched)) return notes;
   const [requests, received, sent] = (["requests", "received_bytes", "sent_bytes"] as const).map((name) =>
     rates((metrics) => Object.entries(metrics.clients).map(([address, client]) => [address, client[name]])),
@@ -80,11 +81,11 @@ function calls(): HTMLElement[] {
 function watchers({ members }: Sample): HTMLElement[] {
   const rows = members.flatMap(({ id, name, metrics }) => {
     if (!metrics?.is_etched)
-      return metrics?.slow_watchers ? [["not known", name || id, number(metrics.slow_watchers), "", ""]] : [];
+      return metrics?.slow_watchers ? [["unknown", name || id, number(metrics.slow_watchers), "", ""]] : [];
     return Object.entries(metrics.clients)
       .filter(([, client]) => client.slow_watchers > 0)
       .sort((a, b) => b[1].lag_revisions - a[1].lag_revisions)
-      .slice(0, ROWS)
+      .slice(0, ROWS_MAX)
       .map(([address, { slow_watchers, lag_revisions, pending_events }]) => [
         address,
         name || id,
@@ -93,15 +94,15 @@ function watchers({ members }: Sample): HTMLElement[] {
         number(pending_events),
       ]);
   });
-  const heads = ["Client", "Member", "Watchers", "Behind by", "Pending events"];
-  const none = members.some(({ metrics }) => metrics) ? [quiet("No watcher is behind.")] : [];
+  const headers = ["Client", "Member", "Watchers", "Behind by", "Pending events"];
+  const none = members.some(({ metrics }) => metrics) ? [quiet("No watchers are lagging.")] : [];
   return [
-    ...(rows.length > 0 ? [table(heads, rows, "Watchers that are behind")] : none),
-    ...gaps(members, "whose watchers are behind"),
+    ...(rows.length > 0 ? [table(headers, rows, "Lagging watchers")] : none),
+    ...missingDataNotes(members, "which clients have lagging watchers"),
   ];
 }
 
-/** Watches all keys until the signal comes. */
+/** Watches all keys until the signal aborts. */
 async function countKeys(keys: Rates, signal: AbortSignal): Promise<void> {
   keys.clear("Connecting…");
   while (!signal.aborted) {
@@ -138,7 +139,7 @@ export function loadView(separator: Key, signal: AbortSignal): HTMLElement {
     { class: "sections" },
     element("h1", { class: "unseen" }, "Load"),
     sampled("Clients", clients),
-    element("div", { class: "columns" }, part("Most written keys", keys.ofKeys), sampled("Calls", calls)),
-    sampled("Watchers that are behind", watchers),
+    element("div", { class: "columns" }, part("Most written keys", keys.keyTable), sampled("Calls", calls)),
+    sampled("Lagging watchers", watchers),
   );
 }

@@ -1,4 +1,4 @@
-// The page: reads what to show from the part of the address behind "#", so that the browser's history works.
+// The entry point and router. The route is stored in the URL fragment, so that the browser's history works.
 //
 //   #/keys/KEY?prefix=...&separator=...&revision=...&tab=...      keys in base64
 //   #/search?text=...&prefix=...&names=only&revision=...
@@ -16,7 +16,7 @@ import { leasesView } from "./leases.js";
 import { Live } from "./live.js";
 import { loadView } from "./load.js";
 import { folderOf } from "./rates.js";
-import { refusal } from "./rights.js";
+import { treeError } from "./rights.js";
 import { Search, searchAddress, searchView } from "./search.js";
 import { fromBase64, type Key, number, parse, show, toBase64, utf8 } from "./text.js";
 import { revisionOf } from "./time.js";
@@ -25,7 +25,7 @@ import { undelete } from "./undelete.js";
 
 interface Route {
   view: string;
-  /** The second part of the path: a key, or the id of a lease. */
+  /** The second path segment: a key or a lease ID. */
   key: Key | undefined;
   query: URLSearchParams;
 }
@@ -41,13 +41,13 @@ function route(): Route {
   };
 }
 
-/** The part of the query that all views share. */
+/** Returns the separator, which is the only query parameter that all views share. */
 function separatorOf({ query }: Route): { separator?: string } {
   const separator = query.get("separator");
   return separator === null ? {} : { separator };
 }
 
-/** The address of a key, or of the tree, with the same prefix, separator and revision. */
+/** Returns the URL of a key or of the tree, preserving the prefix, separator and revision. */
 function address(key: Key | undefined, query: URLSearchParams): string {
   const params = new URLSearchParams(query);
   params.delete("tab");
@@ -60,7 +60,7 @@ class Keys {
   private tree: Tree | undefined;
   private readonly detail = element("div", { class: "detail" });
   private source = "";
-  /** Which time the user has asked for, if that has led to this revision. */
+  /** The revision that the user requested. If they entered a time, `note` describes it. */
   private moment = { revision: 0, note: "" };
   private shown: Route | undefined;
   private treeRequests = new AbortController();
@@ -68,7 +68,7 @@ class Keys {
 
   constructor(private readonly about: About) {}
 
-  /** Called when another view is shown. The tree keeps its folders open. */
+  /** Called when the user switches to another view. The tree's folders stay expanded. */
   leave(): void {
     this.keyRequests.abort();
   }
@@ -103,8 +103,8 @@ class Keys {
         tree.age.element.remove();
       };
       loading = tree.start().then(searchNames, async (error) => {
-        tree.element.replaceWith(await refusal(error));
-        // The next visit tries again.
+        tree.element.replaceWith(await treeError(error));
+        // Retry on the next navigation.
         if (this.tree === tree) this.source = "";
       });
     }
@@ -115,7 +115,8 @@ class Keys {
     if (!loading) return;
     await loading;
     if (this.shown !== route || key !== undefined || prefix === "") return;
-    // The prefix is the whole name of a key. If nothing begins with it now, the key may be deleted, and have a history.
+    // Open the prefix as a key if it names one. Also do so if nothing matches it, because it may be a deleted key that
+    // has a history.
     if (this.tree?.beginsWithKey || this.tree?.isEmpty) await this.open(prefix, route, "value");
   }
 
@@ -148,18 +149,18 @@ class Keys {
     const back = button("‹ Keys", () => this.go(address(undefined, query)), { class: "back" });
     this.element.classList.add("with-key");
     this.detail.replaceChildren(back, pane.element);
-    // On a narrow screen, the key takes the place of the tree, which had the focus.
+    // On a narrow screen, the key pane replaces the tree, so the focus has to move.
     if (back.checkVisibility()) back.focus();
     await pane.start();
   }
 
-  /** Shows an address, also if the page has it already. */
+  /** Navigates to a fragment, and redraws even if it is already the current one. */
   private go(hash: string): void {
     if (location.hash === hash) void this.show(route());
     else location.hash = hash;
   }
 
-  /** The same, but reads the tree again. */
+  /** Like `go`, but also reloads the tree. */
   private reload(hash: string): void {
     this.source = "";
     this.go(hash);
@@ -238,7 +239,7 @@ class Keys {
   }
 }
 
-/** `keyHref` is the address of the key whose name is the prefix of the tree. */
+/** Shown while no key is selected. `keyHref` is the URL of the key whose name equals the tree's prefix. */
 function help(prefix: Key, keyHref: string): HTMLElement {
   return element(
     "div",
@@ -252,9 +253,9 @@ function help(prefix: Key, keyHref: string): HTMLElement {
 }
 
 async function main(): Promise<void> {
-  // A new address in an open page changes only the part behind "#", and the browser does not load the page again.
+  // Opening a new login URL in this tab changes only the fragment, so the browser does not reload the page by itself.
   addEventListener("hashchange", () => hasSecret() && location.reload());
-  // A button that fails says why, if nothing else on the page does.
+  // Show a notification for errors that nothing else handles, such as a failed button action.
   addEventListener("unhandledrejection", (event) => {
     if (event.reason?.name === "AbortError") return event.preventDefault();
     notify(event.reason instanceof Error ? event.reason.message : String(event.reason));
@@ -285,38 +286,38 @@ async function main(): Promise<void> {
     else location.hash = hash;
   };
   const draw = async () => {
-    const now = route();
+    const current = route();
     running.abort();
     running = new AbortController();
-    const params = new URLSearchParams(separatorOf(now));
+    const params = new URLSearchParams(separatorOf(current));
     for (const link of document.querySelectorAll("nav a")) {
       const [path] = (link.getAttribute("href") ?? "").split("?");
       link.setAttribute("href", `${path}${params.size > 0 ? `?${params}` : ""}`);
-      if (path === `#/${now.view}`) link.setAttribute("aria-current", "page");
+      if (path === `#/${current.view}`) link.setAttribute("aria-current", "page");
       else link.removeAttribute("aria-current");
     }
-    if (now.view === "keys") {
+    if (current.view === "keys") {
       keys ??= new Keys(about);
       if (!keys.element.isConnected) view.replaceChildren(keys.element);
-      await keys.show(now);
+      await keys.show(current);
       return;
     }
     const separator = parse(params.get("separator") ?? "/");
     const { signal } = running;
-    const lock = now.query.get("lock");
+    const lock = current.query.get("lock");
     const views = new Map([
-      ["live", () => new Live(fromBase64(now.query.get("prefix") ?? ""), separator, signal).element],
-      ["search", () => searchView(now.query, go, signal)],
-      ["leases", () => leasesView(about, now.key ?? "", lock === null ? undefined : fromBase64(lock), signal)],
+      ["live", () => new Live(fromBase64(current.query.get("prefix") ?? ""), separator, signal).element],
+      ["search", () => searchView(current.query, go, signal)],
+      ["leases", () => leasesView(about, current.key ?? "", lock === null ? undefined : fromBase64(lock), signal)],
       ["load", () => loadView(separator, signal)],
     ]);
     keys?.leave();
     const hadFocus = view.contains(document.activeElement);
-    view.replaceChildren(views.get(now.view)?.() ?? clusterView(separator, signal));
+    view.replaceChildren(views.get(current.view)?.() ?? clusterView(separator, signal));
     if (hadFocus) (view.querySelector("input") ?? view).focus();
   };
   addEventListener("hashchange", () => void draw());
-  // The first view comes first, unless the cluster makes it wait.
+  // Load the first view before polling the health, but wait only briefly in case the cluster is slow.
   await Promise.race([draw(), new Promise((resolve) => setTimeout(resolve, 500))]).finally(() =>
     health.run(document.getElementById("health") as HTMLElement, state),
   );

@@ -1,4 +1,4 @@
-// Follows the changes below a prefix, and counts which keys and folders change most.
+// Watches a prefix, and ranks its keys and folders by how often they change.
 
 import { lines } from "./api.js";
 import { update } from "./clock.js";
@@ -19,11 +19,11 @@ export interface WatchBatch {
   end: string | null;
 }
 
-/** Time over which rates are counted. */
+/** The length of the sliding window over which rates are computed. */
 const WINDOW_SECONDS = 10;
-const RATES = 12;
+const ROWS_MAX = 12;
 
-/** The changes from a revision on; 0 is the next one. It ends only with an error. */
+/** Streams events from `revision` on, or only new events if it is 0. It runs until it throws. */
 export async function watch(
   prefix: Key,
   revision: number,
@@ -45,9 +45,9 @@ function add(counts: Counts, key: Key, changes: number, bytes: number): void {
 }
 
 export class Rates {
-  readonly ofKeys = element("div", { class: "rates" });
-  readonly ofFolders = element("div", { class: "rates" });
-  /** The changes of each key, for each second of the window. The present one is the first. */
+  readonly keyTable = element("div", { class: "rates" });
+  readonly folderTable = element("div", { class: "rates" });
+  /** The changes per key for each second of the window, newest first. */
   private counts: { start: number; keys: Counts }[] = [];
 
   constructor(private readonly separator: Key) {}
@@ -56,13 +56,13 @@ export class Rates {
     if (this.counts[0]) add(this.counts[0].keys, fromBase64(key), 1, bytes);
   }
 
-  /** Called while nothing is watched: then the page does not know what changes. */
+  /** Replaces the tables with a message. Called while no watch is running, because the rates are then unknown. */
   clear(text: string): void {
     this.counts = [];
-    for (const part of [this.ofKeys, this.ofFolders]) part.replaceChildren(quiet(text));
+    for (const part of [this.keyTable, this.folderTable]) part.replaceChildren(quiet(text));
   }
 
-  /** Called once in a second. Returns the changes in the window, and its length. */
+  /** Called once per second. Returns the number of changes in the window, and the window's length. */
   draw(): { total: number; seconds: number } {
     const now = Date.now();
     const seconds = Math.max(1, (now - (this.counts.at(-1)?.start ?? now)) / 1000);
@@ -78,10 +78,10 @@ export class Rates {
     this.counts = [{ start: now, keys: new Map() }, ...this.counts].slice(0, WINDOW_SECONDS);
     const folderLink = (prefix: Key) =>
       element("a", { href: `#/live?${query(prefix, this.separator)}` }, element("bdi", {}, show(prefix)));
-    update(this.ofKeys, [
+    update(this.keyTable, [
       ranking(keys, seconds, (key) => keyLink(key, query("", this.separator)), "Key", "Most written keys"),
     ]);
-    update(this.ofFolders, [ranking(groups, seconds, folderLink, "Prefix", "Changes per second")]);
+    update(this.folderTable, [ranking(groups, seconds, folderLink, "Prefix", "Changes per second")]);
     return { total: [...groups.values()].reduce((sum, { changes }) => sum + changes, 0), seconds: Math.round(seconds) };
   }
 }
@@ -93,7 +93,7 @@ function ranking(
   header: string,
   label: string,
 ): HTMLElement {
-  const ranked = [...counts].sort((a, b) => b[1].changes - a[1].changes).slice(0, RATES);
+  const ranked = [...counts].sort((a, b) => b[1].changes - a[1].changes).slice(0, ROWS_MAX);
   if (!ranked[0]) return quiet(`Nothing has changed in the last ${Math.round(seconds)} s.`);
   const top = ranked[0][1].changes;
   const rows = ranked.map(([key, { changes, bytes }]) => [
@@ -104,13 +104,13 @@ function ranking(
   return table([header, "Per second", "Values"], rows, label);
 }
 
-/** The folder that a key is in; empty if there is none. */
+/** Returns the folder that contains a key, or an empty string if there is none. */
 export function folderOf(key: Key, separator: Key): Key {
   const end = separator === "" ? -1 : key.lastIndexOf(separator);
   return end < 0 ? "" : key.slice(0, end + separator.length);
 }
 
-/** The longest folder that all these folders are in. So the rates are of prefixes that differ. */
+/** Returns the deepest common ancestor of the folders. Rates are grouped one level below it, where they differ. */
 function commonFolder(folders: Key[], separator: Key): Key {
   let common = folders[0] ?? "";
   for (const folder of folders) {

@@ -1,4 +1,4 @@
-// What roles allow, and what a user sees who may not read all keys.
+// Formats role permissions, and shows the readable prefixes to a user who may not list all keys.
 
 import { ApiError, DENIED, post } from "./api.js";
 import { element, problem } from "./element.js";
@@ -17,14 +17,14 @@ export interface Users {
   roles: { name: string; permissions: Permission[] }[];
 }
 
-/** The prefix whose keys are the range of a permission, if there is such a prefix. */
+/** Returns the prefix that corresponds exactly to a key range, if there is one. */
 function prefixOf(key: Key, end: Key): Key | undefined {
   if (key === "\0" && end === "\0") return "";
   const last = key.charCodeAt(key.length - 1);
   return end === key.slice(0, -1) + String.fromCharCode(last + 1) ? key : undefined;
 }
 
-/** The keys of a permission, in words. */
+/** Describes the key range of a permission. */
 export function range(permission: Permission): string {
   const key = fromBase64(permission.key);
   const end = fromBase64(permission.range_end);
@@ -44,11 +44,13 @@ function link(permission: Permission): HTMLElement {
   return element("a", { href: `#/keys?prefix=${encodeURIComponent(toBase64(prefix))}` }, text);
 }
 
-/** Takes the place of the tree when the cluster refuses to list the keys. It leads to those that the user may read. */
-export async function refusal(error: unknown): Promise<HTMLElement> {
+/**
+ * Replaces the tree when the keys cannot be listed. If permission was denied, links to the keys that the user may read.
+ */
+export async function treeError(error: unknown): Promise<HTMLElement> {
   const isDenied = error instanceof ApiError && error.status === DENIED;
   if (!isDenied) return element("div", { class: "tree refused" }, problem(error));
-  // A role with these keys may be unknown here, because the cluster tells only some users about it.
+  // The list may be incomplete, because the cluster does not reveal every role to every user.
   const users = await post<Users>("/api/users", {}).catch(() => undefined);
   const permissions = (users?.roles ?? []).flatMap((role) => role.permissions);
   const links = permissions.filter(({ access }) => access !== "write").map(link);

@@ -1,4 +1,4 @@
-// Finds a text in the names and values of keys. The console reads one page for each request, so the search can stop.
+// Searches the names and values of keys. Each request scans one page of keys, so the search can be stopped.
 
 import { post } from "./api.js";
 import { secondsSince, ticking } from "./clock.js";
@@ -19,8 +19,8 @@ interface Found {
   next: object | null;
 }
 
-/** Matches after which the user must ask for more. */
-const MATCHES = 100;
+/** The number of matches to find before the user must ask for more. */
+const PAGE_MATCHES = 100;
 
 export function searchAddress({ text, prefix, inValues, revision }: Query): string {
   const query = new URLSearchParams({ text: toBase64(text) });
@@ -33,7 +33,7 @@ export function searchAddress({ text, prefix, inValues, revision }: Query): stri
 /** One search, with its progress and its matches. */
 export class Search {
   private readonly list = element("ol", { class: "names matches", "aria-label": "Matches" });
-  private readonly bar = element("progress", { "aria-label": "Keys that were searched", value: 0 });
+  private readonly bar = element("progress", { "aria-label": "Search progress", value: 0 });
   private readonly state = element("span", { role: "status" });
   private readonly failure = element("div");
   private readonly control = button("Stop", () => (this.running ? this.running.abort() : void this.run()));
@@ -63,7 +63,7 @@ export class Search {
 
   private async run(): Promise<void> {
     const { text, prefix, inValues, revision } = this.params;
-    const limit = this.list.childElementCount + MATCHES;
+    const limit = this.list.childElementCount + PAGE_MATCHES;
     this.running = new AbortController();
     const signal = AbortSignal.any([this.signal, this.running.signal]);
     [this.control.textContent, this.state.textContent] = ["Stop", "Searching…"];
@@ -104,15 +104,15 @@ export function searchView(query: URLSearchParams, go: (hash: string) => void, s
   const field = (label: string, value: string, placeholder: string) =>
     element("input", { type: "search", value, spellcheck: "false", "aria-label": label, placeholder });
   const textInput = field("Text", text.split("\\").map(show).join("\\"), "Text, such as checkout");
-  const prefixInput = field("Prefix", show(prefix), "Only below this prefix");
+  const prefixInput = field("Prefix", show(prefix), "Limit to this prefix");
   const inValues = element("input", { type: "checkbox", checked: params.inValues });
   const onsubmit = (event: Event) => {
     event.preventDefault();
     const entered = { text: utf8(textInput.value), prefix: parse(prefixInput.value), inValues: inValues.checked };
     go(searchAddress({ ...params, ...entered }));
   };
-  const label = element("label", {}, inValues, " Also in values");
-  const hint = "The console reads every key below the prefix, one page at a time. Searching only names is cheaper.";
+  const label = element("label", {}, inValues, " Include values");
+  const hint = "The console reads every key under the prefix, one page at a time. Searching only names is cheaper.";
   return element(
     "div",
     { class: "sections" },

@@ -1,6 +1,6 @@
-// The tree of keys. Only the visible rows are in the page, and only the levels that were opened are in memory.
+// The key tree. Only the visible rows are in the DOM, and only expanded folders are held in memory.
 //
-// The visible rows are read again and again. A watch would send every value of the cluster to the console.
+// The visible rows are polled, because a watch would send every value in the cluster to the console.
 
 import { post } from "./api.js";
 import { Age, pause } from "./clock.js";
@@ -8,32 +8,32 @@ import { element } from "./element.js";
 import { fromBase64, type Key, number, show, toBase64 } from "./text.js";
 
 const ROW_PIXELS = 28;
-const ROWS_AROUND = 12;
-/** The next page of a folder is loaded when its place comes so near. */
-const ROWS_AHEAD = 200;
-/** Folders that are counted with one request. */
-const COUNTS = 20;
-/** A folder is opened at the start if it is the only one among so many rows. */
-const FEW_ROWS = 5;
+const OVERSCAN_ROWS = 12;
+/** A folder's next page is prefetched when its placeholder is within this many rows of the rendered ones. */
+const PREFETCH_ROWS = 200;
+/** The number of folders whose keys are counted in one request. */
+const COUNT_BATCH_SIZE = 20;
+/** If the top level has at most this many rows and only one is a folder, that folder is expanded automatically. */
+const AUTO_EXPAND_ROWS_MAX = 5;
 const FIRST_PAUSE_MILLIS = 1000;
 
-/** What is directly below a prefix. */
+/** The direct children of a prefix. */
 interface Level {
   prefix: Key;
   depth: number;
-  /** Number of rows that were loaded. */
+  /** The number of rows loaded so far. */
   size: number;
-  /** Where the next page begins. None before the first page and after the last one. */
+  /** The key at which the next page begins. It is null before the first page and after the last. */
   next: string | null;
 }
 
 interface Row {
-  /** "more" stands for a page that is not loaded yet, and "failed" for one that could not be loaded. */
+  /** "more" is a placeholder for a page that is not loaded yet, and "failed" for one that failed to load. */
   kind: "folder" | "key" | "more" | "failed" | "empty";
   key: Key;
   label: string;
   level: Level;
-  /** Number of the row on its level, from 1 on. */
+  /** The row's position within its level, starting at 1. */
   position: number;
   isOpen: boolean;
   count?: number;
@@ -42,7 +42,7 @@ interface Row {
 }
 
 interface Page {
-  /** Folders that are alone on their level. The children are those of the last one. */
+  /** A chain of folders without siblings, which are expanded automatically. `children` belongs to the last one. */
   opened: string[];
   children: { key: string; is_folder: boolean }[];
   next: string | null;
@@ -52,7 +52,7 @@ export interface Source {
   prefix: Key;
   separator: Key;
   revision: number;
-  /** Ends the requests when another tree is shown. */
+  /** Aborts the requests when another tree is shown. */
   signal: AbortSignal;
 }
 
@@ -68,8 +68,8 @@ export class Tree {
   private rows: Row[] = [];
   /** The revision of the store and the visible rows at the last refresh. */
   private refreshed = "";
-  private readonly space: HTMLElement;
-  /** The rows that are in the page, and what each one shows. */
+  private readonly container: HTMLElement;
+  /** The rendered rows, each with its element and the state that it was rendered from. */
   private lines = new Map<Row, { line: HTMLElement; state: string }>();
   private current = -1;
   private isCounting = false;
@@ -82,7 +82,7 @@ export class Tree {
     private readonly source: Source,
     private readonly select: (key: Key) => void,
   ) {
-    this.space = element("div", { class: "rows", role: "presentation" });
+    this.container = element("div", { class: "rows", role: "presentation" });
     this.element = element(
       "div",
       {
@@ -91,15 +91,15 @@ export class Tree {
         tabindex: 0,
         "aria-label": "Keys",
         onscroll: () => this.draw(),
-        onkeydown: (event: KeyboardEvent) => this.press(event),
+        onkeydown: (event: KeyboardEvent) => this.onKeyDown(event),
         onclick: (event: MouseEvent) => this.activate(this.rowIndex(event)),
       },
-      this.space,
+      this.container,
     );
     new ResizeObserver(() => this.draw()).observe(this.element);
   }
 
-  /** Loads the first level. Fails if it cannot be read. */
+  /** Loads the top level, and throws if it cannot be read. */
   async start(): Promise<void> {
     const { prefix, revision, signal } = this.source;
     const top = pending({ prefix, depth: 0, size: 0, next: null });
@@ -108,9 +108,10 @@ export class Tree {
     await this.load(top);
     if (top.kind === "failed") throw top.error;
     this.draw();
-    // Kubernetes has the key compact_rev_key next to its folder.
+    // Ignore a few top-level keys, because Kubernetes stores compact_rev_key beside its only folder.
     const [folder, other] = this.rows.filter((row) => row.kind === "folder");
-    if (prefix === "" && this.rows.length <= FEW_ROWS && folder && !other && !folder.isOpen) await this.open(folder);
+    if (prefix === "" && this.rows.length <= AUTO_EXPAND_ROWS_MAX && folder && !other && !folder.isOpen)
+      await this.open(folder);
     if (revision > 0) return;
     this.age.read();
     void pause(FIRST_PAUSE_MILLIS, signal).then(() => this.age.follow(() => this.refresh(), signal));
@@ -121,7 +122,7 @@ export class Tree {
     return this.rows.slice(Math.floor(scrollTop / ROW_PIXELS), Math.ceil((scrollTop + clientHeight) / ROW_PIXELS));
   }
 
-  /** Reads the visible rows again, unless nothing has changed. Returns false while the tree is not shown. */
+  /** Reloads the visible rows if anything has changed. Returns false while the tree is hidden. */
   private async refresh(): Promise<boolean> {
     const { prefix, signal } = this.source;
     if (!this.element.checkVisibility()) return false;
@@ -131,13 +132,14 @@ export class Tree {
     if (state === this.refreshed) return true;
     for (const level of new Set(visible.map((row) => row.level))) await this.refreshLevel(level, visible);
     const folders = this.visible().filter((row) => row.kind === "folder");
-    for (let at = 0; at < folders.length; at += COUNTS) await this.readCounts(folders.slice(at, at + COUNTS));
+    for (let at = 0; at < folders.length; at += COUNT_BATCH_SIZE)
+      await this.readCounts(folders.slice(at, at + COUNT_BATCH_SIZE));
     this.refreshed = state;
     this.draw();
     return true;
   }
 
-  /** Reads a level from the row before its first visible one on. */
+  /** Reloads a level, starting at the row before its first visible row. */
   private async refreshLevel(level: Level, visible: Row[]): Promise<void> {
     const { separator, signal } = this.source;
     const loaded = this.rows.filter((row) => row.level === level && isLoaded(row));
@@ -152,14 +154,14 @@ export class Tree {
     this.merge(level, from, await post<Page>("/api/keys", body, signal));
   }
 
-  /** Replaces the rows of a level that a page covers. Rows that are still there keep what is open below them. */
+  /** Replaces the rows of a level that fall within a page. Rows that still exist keep their expanded descendants. */
   private merge(level: Level, from: Key, page: Page): void {
-    // Rows behind the loaded ones come with the next page of the level.
+    // Ignore keys after the loaded range, because they arrive with the level's next page.
     const ends = [page.next, level.next].filter((end) => end !== null).map(fromBase64);
     const isCovered = (key: Key) => key >= from && ends.every((end) => key < end);
     const start = this.rows.findIndex((row) => row.level === level);
     if (start < 0) return;
-    /** Each row of the level, with the rows below it. */
+    /** Each row of the level, followed by its descendants. */
     const groups: [Row, ...Row[]][] = [];
     let end = start;
     for (let row = this.rows[end]; row && row.level.depth >= level.depth; row = this.rows[++end]) {
@@ -169,14 +171,14 @@ export class Tree {
     const isOld = ([row]: [Row, ...Row[]]) => isLoaded(row) && isCovered(row.key);
     const old = new Map(groups.filter(isOld).map((group) => [group[0].key, group]));
     const children = page.children.map(({ key, is_folder }) => ({ key: fromBase64(key), is_folder }));
-    const now = children
+    const fresh = children
       .filter(({ key }) => isCovered(key))
       .map(
         ({ key, is_folder }): [Row, ...Row[]] => old.get(key) ?? [this.child(level, is_folder ? "folder" : "key", key)],
       );
     const isBefore = ([row]: [Row, ...Row[]]) => isLoaded(row) && row.key < from;
     const after = groups.filter((group) => !isOld(group) && !isBefore(group) && group[0].kind !== "empty");
-    const merged = [...groups.filter(isBefore), ...now, ...after];
+    const merged = [...groups.filter(isBefore), ...fresh, ...after];
     if (merged.length === 0) merged.push([{ ...pending(level), kind: "empty", label: "No keys" }]);
     for (const [index, [row]] of merged.entries()) row.position = index + 1;
     level.size = merged.filter(([row]) => isLoaded(row)).length;
@@ -191,12 +193,12 @@ export class Tree {
     return this.rows[0]?.kind === "empty";
   }
 
-  /** Whether the prefix of the tree is the whole name of a key. */
+  /** Whether a key's name is exactly the tree's prefix. */
   get beginsWithKey(): boolean {
     return this.rows[0]?.kind === "key" && this.rows[0].key === this.source.prefix;
   }
 
-  /** Marks the key that is shown beside the tree, and opens the folders that it is in. */
+  /** Highlights the key that is displayed beside the tree, and expands the folders that contain it. */
   async mark(key: Key | undefined): Promise<void> {
     this.selected = key;
     if (key !== undefined) await this.reveal(key);
@@ -210,13 +212,13 @@ export class Tree {
       const index = this.rows.findLastIndex(isOnPath);
       const row = this.rows[index];
       if (row?.kind === "key" && index !== this.current) this.move(index);
-      // The key is on a later page of its folder, or in none of these folders.
+      // Stop if the key was found, is on a later page of its folder, or is not in the tree.
       if (row?.kind !== "folder" || row.isOpen) return;
       await this.open(row);
     }
   }
 
-  /** Puts the next page of a level in the place of the row that stands for it. */
+  /** Loads the next page of a level, and replaces its placeholder row. */
   private load(row: Row): Promise<void> {
     row.loading ??= this.read(row.level)
       .catch((error) => {
@@ -225,7 +227,7 @@ export class Tree {
       })
       .then((rows) => {
         const index = this.rows.indexOf(row);
-        // Its folder may be closed by now.
+        // The folder may have been collapsed in the meantime.
         if (index >= 0) this.replace(index, 1, rows);
         this.draw();
       });
@@ -244,13 +246,13 @@ export class Tree {
     }
     for (const { key, is_folder } of page.children)
       rows.push(this.child(level, is_folder ? "folder" : "key", fromBase64(key)));
-    // All keys of a folder may be deleted by now.
+    // All keys in the folder may have been deleted in the meantime.
     if (level.size === 0 && page.next === null) rows.push({ ...pending(level), kind: "empty", label: "No keys" });
     level.next = page.next;
     return page.next === null ? rows : [...rows, pending(level)];
   }
 
-  /** The next row of a level. */
+  /** Creates the next row of a level. */
   private child(level: Level, kind: "folder" | "key", key: Key): Row {
     const { separator } = this.source;
     const folder = separator === "" ? -1 : level.prefix.lastIndexOf(separator);
@@ -283,18 +285,18 @@ export class Tree {
 
   private draw(): void {
     const { scrollTop, clientHeight } = this.element;
-    const first = Math.max(0, Math.floor(scrollTop / ROW_PIXELS) - ROWS_AROUND);
-    const last = Math.min(this.rows.length, Math.ceil((scrollTop + clientHeight) / ROW_PIXELS) + ROWS_AROUND);
-    this.space.style.height = `${this.rows.length * ROW_PIXELS}px`;
+    const first = Math.max(0, Math.floor(scrollTop / ROW_PIXELS) - OVERSCAN_ROWS);
+    const last = Math.min(this.rows.length, Math.ceil((scrollTop + clientHeight) / ROW_PIXELS) + OVERSCAN_ROWS);
+    this.container.style.height = `${this.rows.length * ROW_PIXELS}px`;
     this.drawLines(first, last);
-    for (const row of this.rows.slice(first, last + ROWS_AHEAD)) if (row.kind === "more") void this.load(row);
+    for (const row of this.rows.slice(first, last + PREFETCH_ROWS)) if (row.kind === "more") void this.load(row);
     if (first <= this.current && this.current < last)
       this.element.setAttribute("aria-activedescendant", `row-${this.current}`);
     else this.element.removeAttribute("aria-activedescendant");
     void this.count(first, last);
   }
 
-  /** Keeps the lines that have not changed. That is faster, and a screen reader does not read them again. */
+  /** Reuses the elements of unchanged rows. This is faster, and stops screen readers from announcing them again. */
   private drawLines(first: number, last: number): void {
     const before = this.lines;
     this.lines = new Map();
@@ -315,10 +317,10 @@ export class Tree {
       this.lines.set(row, old?.state === state ? old : { line: this.line(row, index), state });
     }
     for (const [row, old] of before) if (this.lines.get(row) !== old) old.line.remove();
-    let next = this.space.firstElementChild;
+    let next = this.container.firstElementChild;
     for (const { line } of this.lines.values()) {
       if (line === next) next = line.nextElementSibling;
-      else this.space.insertBefore(line, next);
+      else this.container.insertBefore(line, next);
     }
   }
 
@@ -334,7 +336,7 @@ export class Tree {
         role: "treeitem",
         "aria-level": row.level.depth + 1,
         "aria-posinset": row.position,
-        // -1 stands for an unknown number.
+        // ARIA uses -1 for an unknown size.
         "aria-setsize": row.level.next === null ? Math.max(row.level.size, 1) : -1,
         "aria-expanded": isFolder ? String(row.isOpen) : undefined,
         "aria-selected": String(isSelected),
@@ -349,13 +351,13 @@ export class Tree {
 
   /** Counts the keys of the visible folders, a few at a time. */
   private async count(first: number, last: number): Promise<void> {
-    const open = this.rows.slice(first, last).filter((row) => row.kind === "folder" && row.count === undefined);
-    if (this.isCounting || !this.canCount || open.length === 0) return;
+    const uncounted = this.rows.slice(first, last).filter((row) => row.kind === "folder" && row.count === undefined);
+    if (this.isCounting || !this.canCount || uncounted.length === 0) return;
     this.isCounting = true;
     try {
-      await this.readCounts(open.slice(0, COUNTS));
+      await this.readCounts(uncounted.slice(0, COUNT_BATCH_SIZE));
     } catch {
-      // The tree is useful without numbers, and the next level says what is wrong.
+      // The tree is usable without counts, and the error is shown when a folder fails to load.
       this.canCount = false;
       return;
     } finally {
@@ -374,11 +376,11 @@ export class Tree {
     for (const [index, row] of folders.entries()) row.count = counts[index] ?? 0;
   }
 
-  /** The row that was clicked. If it was drawn again during the click, only the place of the pointer tells which one. */
+  /** Returns the index of the clicked row. If the row was redrawn during the click, uses the pointer's position. */
   private rowIndex(event: MouseEvent): number {
     const line = (event.target as Element).closest("[role=treeitem]");
     if (line) return Number(line.id.slice("row-".length));
-    return Math.floor((event.clientY - this.space.getBoundingClientRect().top) / ROW_PIXELS);
+    return Math.floor((event.clientY - this.container.getBoundingClientRect().top) / ROW_PIXELS);
   }
 
   private activate(index: number): void {
@@ -396,7 +398,7 @@ export class Tree {
     else void this.open(folder);
   }
 
-  private press(event: KeyboardEvent): void {
+  private onKeyDown(event: KeyboardEvent): void {
     if (event.ctrlKey || event.metaKey || event.altKey) return;
     const row = this.rows[this.current];
     const page = Math.max(1, Math.floor(this.element.clientHeight / ROW_PIXELS) - 1);

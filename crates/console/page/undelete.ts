@@ -1,4 +1,4 @@
-// Brings back the deleted keys of a prefix, after a preview. Keys that exist are never changed.
+// Restores the deleted keys under a prefix, after a preview. Existing keys are never changed.
 
 import { post } from "./api.js";
 import { confirmation } from "./change.js";
@@ -14,24 +14,24 @@ interface Page {
   next: object | null;
 }
 
-/** Keys that the preview names. */
-const NAMES = 200;
+/** The maximum number of keys that the preview lists. */
+const PREVIEW_KEYS_MAX = 200;
 
 export function undelete(prefix: Key, revision: number, changed: () => void): Promise<void> {
-  /** The revision of the cluster with which the preview has compared. */
+  /** The cluster revision that the preview was compared against. */
   let shown = 0;
-  /** Goes through all pages. `report` gets the progress. */
+  /** Requests every page in turn, and passes the progress to `report`. */
   const pages = async (path: string, report: (text: string) => void, signal: AbortSignal) => {
     const totals = { names: [] as string[], keys: 0, existing: 0, withoutLease: 0 };
     let from: object | null = null;
     do {
-      // A page that is being written is waited for, so that the count is right.
+      // The request is not aborted when the dialog closes, so that the count includes a page that is being written.
       const page: Page = await post<Page>(path, { prefix: toBase64(prefix), revision, shown, from }).catch((error) => {
         if (path === "/api/undelete") error.message += ` At least ${counted(totals.keys, "key")} had been restored.`;
         throw error;
       });
       [shown, from] = [page.shown, page.next];
-      totals.names.push(...page.keys.slice(0, NAMES - totals.names.length));
+      totals.names.push(...page.keys.slice(0, PREVIEW_KEYS_MAX - totals.names.length));
       totals.keys += page.keys.length;
       totals.existing += page.existing;
       totals.withoutLease += page.without_lease;
@@ -60,6 +60,6 @@ export function undelete(prefix: Key, revision: number, changed: () => void): Pr
     notify(`${counted(keys, "key")} restored${isDone ? "" : " before you stopped"}`);
     changed();
   };
-  const title = `Restore the deleted keys ${prefix === "" ? "of the whole store" : `below ${show(prefix)}`}?`;
+  const title = `Restore the deleted keys ${prefix === "" ? "in the whole store" : `under ${show(prefix)}`}?`;
   return confirmation({ title, action: "Restore", isRisky: false, preview, act });
 }

@@ -57,7 +57,7 @@ export async function remove(key, seen, changed) {
 }
 export async function restore(key, revision, readableAt, changed) {
     const current = await post("/api/value", { key: toBase64(key) });
-    const title = `Return to revision ${number(revision)}?`;
+    const title = `Restore revision ${number(revision)}?`;
     await confirm(key, current?.mod_revision ?? 0, { revision: readableAt }, title, changed);
 }
 function lineEnding(text) {

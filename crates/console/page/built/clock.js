@@ -3,7 +3,7 @@ import { duration, time } from "./text.js";
 const PAUSE_MILLIS = 2000;
 const PAUSE_FACTOR = 5;
 const PAUSE_MAX_MILLIS = 60_000;
-const LIVE_MILLIS = 5000;
+const STALE_MILLIS = 5000;
 const texts = new WeakMap();
 function tick(ticking) {
     const text = texts.get(ticking)?.() ?? "";
@@ -20,8 +20,8 @@ export function ticking(node, text) {
 export const secondsSince = (at) => Math.floor((Date.now() - at) / 1000);
 export function loading() {
     const start = Date.now();
-    const late = () => `The cluster has not responded for ${duration(secondsSince(start))}.`;
-    return ticking(element("p", { class: "quiet" }, ""), () => (Date.now() - start < LIVE_MILLIS ? "Loading…" : late()));
+    const timeoutText = () => `The cluster has not responded for ${duration(secondsSince(start))}.`;
+    return ticking(element("p", { class: "quiet" }, ""), () => Date.now() - start < STALE_MILLIS ? "Loading…" : timeoutText());
 }
 export function pause(millis, signal) {
     return new Promise((resolve) => {
@@ -51,11 +51,11 @@ export class Age {
     failed(error) {
         this.error = error instanceof Error ? error.message : String(error);
     }
-    get isOld() {
-        return this.readAt !== undefined && Date.now() - this.readAt > LIVE_MILLIS;
+    get isStale() {
+        return this.readAt !== undefined && Date.now() - this.readAt > STALE_MILLIS;
     }
     text() {
-        if (this.readAt === undefined || !(this.isOld || this.error))
+        if (this.readAt === undefined || !(this.isStale || this.error))
             return "";
         return `As of ${time(this.readAt)}, ${duration(secondsSince(this.readAt))} ago. ${this.error}`;
     }

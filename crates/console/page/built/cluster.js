@@ -6,11 +6,11 @@ import { latency } from "./latency.js";
 import { leases } from "./leases.js";
 import { range } from "./rights.js";
 import { duration, fromBase64, number, query, show, size, toBase64 } from "./text.js";
-const RARE_MILLIS = 60_000;
+const SLOW_REFRESH_MILLIS = 60_000;
 export function clusterView(separator, signal) {
     const list = element("div", {}, loading());
     const age = health.listen((sample) => update(list, members(sample)), signal);
-    return element("div", { class: "sections" }, element("h1", { class: "unseen" }, "Cluster"), element("section", {}, element("h2", {}, "Members"), age, list), latency(signal), section("Prefixes", () => usage(separator, signal), signal, RARE_MILLIS), section("Leases", () => leases(signal), signal), section("Users and roles", () => users(signal), signal, RARE_MILLIS));
+    return element("div", { class: "sections" }, element("h1", { class: "unseen" }, "Cluster"), element("section", {}, element("h2", {}, "Members"), age, list), latency(signal), section("Prefixes", () => usage(separator, signal), signal, SLOW_REFRESH_MILLIS), section("Leases", () => leases(signal), signal), section("Users and roles", () => users(signal), signal, SLOW_REFRESH_MILLIS));
 }
 function cells(row, member) {
     const { id, role, state, lag, server, version, usedBytes, quotaBytes, freeBytes, syncSeconds } = row;
@@ -47,7 +47,7 @@ async function users(signal) {
     const { is_enabled, is_all, users: all, roles } = await post("/api/users", {}, signal);
     const text = !is_enabled
         ? "Authentication is disabled: all clients have full access."
-        : `Authentication is enabled.${is_all ? "" : " Only root sees the other users."}`;
+        : `Authentication is enabled.${is_all ? "" : " Only root can list other users."}`;
     const state = quiet(text);
     if (all.length + roles.length === 0)
         return [state];
@@ -68,6 +68,6 @@ async function usage(separator, signal) {
         number(keys),
         share(bytes, max, `${is_estimate ? "about " : ""}${size(bytes)}`),
     ]);
-    const text = `Newest revisions only; sizes are estimated from a few values.${is_cut ? " There are more prefixes." : ""}`;
+    const text = `Newest revisions only; sizes are estimated from a few values.${is_cut ? " Some prefixes are not shown." : ""}`;
     return [table(["Prefix", "Keys", "Size"], rows, "Usage"), quiet(text)];
 }

@@ -1,22 +1,22 @@
 import { element } from "./element.js";
 const LENGTH_MAX = 100_000;
-const JSON_PART = /("[^"\\\n]*(?:\\.[^"\\\n]*)*")(\s*:)?|-?\d[\d.eE+-]*|true|false|null/g;
+const JSON_TOKEN = /("[^"\\\n]*(?:\\.[^"\\\n]*)*")(\s*:)?|-?\d[\d.eE+-]*|true|false|null/g;
 const YAML_LINE = /^([ -]*)((?:"[^"]*"|[^\s"#][^:]*(?::[^\s:][^:]*)*):(?= |$))?(.*)$/s;
 const YAML_LITERAL = /^ *(-?[\d.]+(e[+-]?\d+)?|true|false|null|~|\{\}|\[\])\s*$/;
 const YAML_BLOCK = /^ *[|>][\d+-]*\s*$/;
 const LINE_MAX = 1000;
 const part = (kind, text) => (text ? element("span", { class: `syntax-${kind}` }, text) : "");
-function ofJson(text) {
+function highlightJson(text) {
     const parts = [];
     let end = 0;
-    for (const match of text.matchAll(JSON_PART)) {
+    for (const match of text.matchAll(JSON_TOKEN)) {
         const [token, string, colon] = match;
         parts.push(text.slice(end, match.index), part(colon ? "name" : string ? "string" : "literal", token));
         end = match.index + token.length;
     }
     return [...parts, text.slice(end)];
 }
-function ofYaml(text) {
+function highlightYaml(text) {
     let block = Number.POSITIVE_INFINITY;
     return text.split("\n").flatMap((line, at) => {
         const start = at === 0 ? "" : "\n";
@@ -30,7 +30,11 @@ function ofYaml(text) {
 }
 export function coloured(text, syntax) {
     const fragment = document.createDocumentFragment();
-    const parts = syntax === null || text.length > LENGTH_MAX ? [text] : syntax === "json" ? ofJson(text) : ofYaml(text);
+    const parts = syntax === null || text.length > LENGTH_MAX
+        ? [text]
+        : syntax === "json"
+            ? highlightJson(text)
+            : highlightYaml(text);
     for (const item of parts)
         if (item !== "")
             fragment.append(item);

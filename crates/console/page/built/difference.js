@@ -20,7 +20,7 @@ export function differenceOf(difference, unmasked) {
 }
 function linesOf({ lines, is_cut, has_other_end }) {
     const spans = lines.map(({ mark, text }) => {
-        const shown = mark === "@" ? counted(Number(text), "equal line") : `${mark} ${text.replace(INVISIBLE, codeOf)}`;
+        const shown = mark === "@" ? counted(Number(text), "unchanged line") : `${mark} ${text.replace(INVISIBLE, codeOf)}`;
         return element("span", { class: CLASSES[mark] }, `${shown}\n`);
     });
     const note = (text) => spans.push(element("span", { class: "left-out" }, `${text}\n`));

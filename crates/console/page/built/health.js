@@ -3,7 +3,7 @@ import { Age, pause, update } from "./clock.js";
 import { element } from "./element.js";
 const PAUSE_MILLIS = 1000;
 const IDLE_PAUSE_MILLIS = 3500;
-const SAMPLES = 6;
+const SAMPLES_MAX = 6;
 const BADGES = {
     healthy: ["healthy", "good"],
     degraded: ["not healthy", "bad"],
@@ -12,7 +12,7 @@ const BADGES = {
 };
 export const responds = (member) => member.responds;
 const opened = new Set();
-function paragraph(finding, index) {
+function renderFinding(finding, index) {
     const { id, memberId, severity, summary, evidence, advice, command } = finding;
     const style = severity === "critical" ? "finding fault" : "finding";
     const cause = element("strong", {}, summary);
@@ -25,10 +25,10 @@ function paragraph(finding, index) {
     return details;
 }
 function unknown(reason) {
-    return element("p", { class: "note" }, element("strong", {}, "The health is not known."), ` ${reason}`);
+    return element("p", { class: "note" }, element("strong", {}, "The cluster's health is unknown."), ` ${reason}`);
 }
 function lines({ members, report }) {
-    const nodes = [...report.findings, ...report.notes].map(paragraph);
+    const nodes = [...report.findings, ...report.notes].map(renderFinding);
     if (report.health !== "healthy")
         nodes.unshift(element("p", { class: "verdict" }, report.summary));
     const unseen = report.unseen.filter(({ isEssential }) => isEssential).map(({ text }) => text);
@@ -74,7 +74,7 @@ class Health {
         try {
             const sample = { ...(await post("/api/members", {})), at: Date.now() };
             this.error = undefined;
-            if (this.samples.push(sample) > SAMPLES)
+            if (this.samples.push(sample) > SAMPLES_MAX)
                 this.samples.shift();
             return lines(sample);
         }

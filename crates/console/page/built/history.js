@@ -5,7 +5,7 @@ import { differenceOf } from "./difference.js";
 import { button, element, problem, quiet } from "./element.js";
 import { number, size, time, toBase64 } from "./text.js";
 import { fetchTimes } from "./time.js";
-const ENTRIES = 20;
+const PAGE_ENTRIES = 20;
 export class History {
     subject;
     list = element("ol", { class: "history" });
@@ -13,14 +13,16 @@ export class History {
     element = element("section", { "aria-label": "History", tabindex: -1 }, this.list, this.end);
     managers = [];
     newest;
-    untimed = new Map();
+    timeCallbacks = new Map();
     isSampled = false;
     isThorough = false;
     constructor(subject) {
         this.subject = subject;
     }
     get isInUse() {
-        return (this.isThorough || this.list.childElementCount > ENTRIES || this.list.querySelector("li + li [open]") !== null);
+        return (this.isThorough ||
+            this.list.childElementCount > PAGE_ENTRIES ||
+            this.list.querySelector("li + li [open]") !== null);
     }
     start() {
         this.list.replaceChildren();
@@ -31,7 +33,7 @@ export class History {
     }
     async loadMore(from) {
         const { key, signal } = this.subject;
-        const limit = this.list.childElementCount + ENTRIES;
+        const limit = this.list.childElementCount + PAGE_ENTRIES;
         let cursor = from;
         try {
             while (true) {
@@ -67,8 +69,8 @@ export class History {
             this.list.append(element("li", {}, line));
         }
         if (this.subject.about.has_backup && !inBackup)
-            void fetchTimes(this.untimed, this.subject.signal);
-        this.untimed = new Map();
+            void fetchTimes(this.timeCallbacks, this.subject.signal);
+        this.timeCallbacks = new Map();
     }
     finish({ next, is_compacted }) {
         const parts = [];
@@ -85,7 +87,7 @@ export class History {
                 this.isThorough = true;
                 return this.start();
             };
-            const text = "Where the key was missing, only some revisions were searched. It may have existed there for a short time.";
+            const text = "Periods in which the key was missing were only sampled, so a short-lived version may not be listed.";
             parts.push(quiet(text), this.action("Search every revision", search));
         }
         this.end.replaceChildren(...parts);
@@ -113,7 +115,7 @@ export class History {
         const put = entry.kind === "put" ? entry : undefined;
         const what = !put ? "deleted" : put.version === 1 ? "created" : `version ${number(put.version)}`;
         const when = element("time", {}, entry.time !== null && time(entry.time));
-        this.untimed.set(entry.revision, (at) => when.replaceChildren(time(at)));
+        this.timeCallbacks.set(entry.revision, (at) => when.replaceChildren(time(at)));
         const ontoggle = () => {
             if (details.open && content.childElementCount === 0)
                 void this.compare(entry, content);

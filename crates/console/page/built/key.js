@@ -18,7 +18,7 @@ export class KeyPane {
     format = null;
     extent = { whole: false, managed: false, masked: true };
     age = new Age();
-    update = button("Show the change", () => void this.reload().then(() => this.age.read()), {
+    reloadButton = button("Show the change", () => void this.reload().then(() => this.age.read()), {
         hidden: true,
     });
     history;
@@ -37,13 +37,13 @@ export class KeyPane {
         const { key, signal } = this.subject;
         const isFirst = !this.element.contains(this.body);
         if (!isFirst) {
-            const now = await post("/api/revisions", { key: toBase64(key) }, signal);
-            if (now.mod_revision === (this.shown?.mod_revision ?? 0))
+            const latest = await post("/api/revisions", { key: toBase64(key) }, signal);
+            if (latest.mod_revision === (this.shown?.mod_revision ?? 0))
                 return true;
             const isReading = this.tab === "history" && this.history?.isInUse;
             if (isReading || hasSelection(this.element) || document.querySelector("dialog")) {
                 this.age.failed("The key has since changed.");
-                this.update.hidden = false;
+                this.reloadButton.hidden = false;
                 return false;
             }
         }
@@ -65,7 +65,7 @@ export class KeyPane {
         else if (!before && this.history)
             this.tab = "value";
         this.history = undefined;
-        this.update.hidden = true;
+        this.reloadButton.hidden = true;
         redraw(this.element, () => this.draw());
     }
     load(extent) {
@@ -104,10 +104,10 @@ export class KeyPane {
             this.tab = tab;
             this.drawBody();
         };
-        this.element.replaceChildren(this.heading(), this.age.element, this.update, element("p", { class: "facts" }, ...facts.filter(Boolean).map((fact) => element("span", {}, fact))), element("div", { class: "bar" }, shown && choice("Show", tabs, this.tab, choose), ...this.changes()), this.body);
+        this.element.replaceChildren(this.heading(), this.age.element, this.reloadButton, element("p", { class: "facts" }, ...facts.filter(Boolean).map((fact) => element("span", {}, fact))), element("div", { class: "bar" }, shown && choice("Show", tabs, this.tab, choose), ...this.editButtons()), this.body);
         this.drawBody();
     }
-    changes() {
+    editButtons() {
         const { shown } = this;
         const { about, key, revision, changed } = this.subject;
         if (!about.may_write || !shown || revision !== 0)

@@ -2,8 +2,8 @@ import { update } from "./clock.js";
 import { element, quiet } from "./element.js";
 import { health, responds } from "./health.js";
 import { duration } from "./text.js";
-const SHORTEST_MILLIS = 60 * 1000;
-const SHOWN_MILLIS = 10 * 60 * 1000;
+const SPAN_MIN_MILLIS = 60 * 1000;
+const SPAN_MAX_MILLIS = 10 * 60 * 1000;
 const WIDTH_MAX = 720;
 const HEIGHT = 150;
 const TOP = 8;
@@ -13,7 +13,7 @@ const points = new Map();
 health.listen(({ at, members }) => {
     const [previous, latest] = health.samples.slice(-2);
     for (const { id, metrics } of members) {
-        const series = (points.get(id) ?? []).filter((point) => point.at > at - SHOWN_MILLIS);
+        const series = (points.get(id) ?? []).filter((point) => point.at > at - SPAN_MAX_MILLIS);
         const before = new Map(previous?.members.find((member) => member.id === id)?.metrics?.syncs);
         const since = (metrics?.syncs ?? []).map(([limit, count]) => [
             limit,
@@ -37,7 +37,7 @@ function draw({ at, members }, available) {
     const legend = members.map((member, line) => {
         const last = points.get(member.id)?.at(-1);
         const now = last?.at === at ? `${format(last.millis)} ms` : "no recent writes";
-        const value = member.metrics ? now : responds(member) ? "no metrics" : "no answer";
+        const value = member.metrics ? now : responds(member) ? "no metrics" : "no response";
         return element("li", { class: `line-${line % 5}` }, `${member.name || member.id}: ${value}`);
     });
     const lines = members.map(({ id }) => points.get(id) ?? []);
@@ -52,7 +52,7 @@ function plot(lines, now, width) {
     const highest = Math.max(1, ...lines.flat().map(({ millis }) => millis * 1.1));
     const power = 10 ** Math.floor(Math.log10(highest));
     const max = power * ([1, 2, 4].find((step) => step * power >= highest) ?? 10);
-    const span = Math.max(SHORTEST_MILLIS, ...lines.flat().map(({ at }) => now - at));
+    const span = Math.max(SPAN_MIN_MILLIS, ...lines.flat().map(({ at }) => now - at));
     const x = (at) => (LEFT + (width - 4 - LEFT) * (1 - (now - at) / span)).toFixed(1);
     const y = (millis) => TOP + (HEIGHT - BOTTOM - TOP) * (1 - millis / max);
     const chart = shape("svg", { viewBox: `0 0 ${width} ${HEIGHT}`, class: "plot", "aria-hidden": "true" });

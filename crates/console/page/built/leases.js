@@ -3,20 +3,20 @@ import { confirmation } from "./change.js";
 import { section, ticking } from "./clock.js";
 import { button, element, keyLink, notify, quiet, table } from "./element.js";
 import { counted, duration, fromBase64, number, parse, show, toBase64 } from "./text.js";
-const REMEMBERED_MAX = 5000;
+const TRACKED_LEASES_MAX = 5000;
 const latest = new Map();
 export const leaseLink = (id, text = id) => element("a", { href: `#/leases/${id}` }, element("code", {}, text));
 function timeLeft({ id, seconds }) {
     const [before, at] = [latest.get(id), Date.now()];
     const isRenewed = before !== undefined &&
         (before.isRenewed || seconds > before.seconds || (seconds === before.seconds && at - before.at > 4000));
-    if (latest.size > REMEMBERED_MAX)
+    if (latest.size > TRACKED_LEASES_MAX)
         latest.clear();
     latest.set(id, { at, seconds, isRenewed });
     return ticking(element("span"), () => {
         const last = latest.get(id) ?? { at, seconds, isRenewed };
         const left = last.seconds - Math.floor((Date.now() - last.at) / 1000);
-        return left < 0 ? "expired, unless it was renewed" : `${duration(left)}${last.isRenewed ? ", was renewed" : ""}`;
+        return left < 0 ? "expired, unless it was renewed" : `${duration(left)}${last.isRenewed ? " (renewed)" : ""}`;
     });
 }
 export async function leases(signal) {
@@ -25,7 +25,10 @@ export async function leases(signal) {
         return [quiet("There are no leases.")];
     const rows = soonest.map((lease) => [leaseLink(lease.id), timeLeft(lease), duration(lease.granted_seconds)]);
     const caption = asked < count ? `Next to expire, of ${number(asked)} checked:` : "Next to expire:";
-    return [quiet(`${counted(count, "lease")}. ${caption}`), table(["Lease", "Ends in", "Granted for"], rows, "Leases")];
+    return [
+        quiet(`${counted(count, "lease")}. ${caption}`),
+        table(["Lease", "Expires in", "Granted for"], rows, "Leases"),
+    ];
 }
 function keysOf({ count, keys }) {
     if (count === null)
@@ -33,7 +36,7 @@ function keysOf({ count, keys }) {
     const items = keys.map((key) => element("li", {}, keyLink(fromBase64(key))));
     return [
         quiet(`It has ${counted(count, "key")}${count > keys.length ? `. These are the first ${keys.length}:` : "."}`),
-        element("ul", { class: "names", "aria-label": "Keys of the lease" }, ...items),
+        element("ul", { class: "names", "aria-label": "Attached keys" }, ...items),
     ];
 }
 function revoke(id) {
@@ -41,7 +44,7 @@ function revoke(id) {
         const lease = await post("/api/lease", { id });
         if (!lease)
             throw new Error("This lease has expired or was revoked.");
-        const text = "Its keys are deleted, and its locks pass to the next client. Its owner may still act as if it held them.";
+        const text = "Its keys will be deleted, and its locks will pass to the next client. Its owner may still act as if it held them.";
         return [element("p", {}, text), ...keysOf(lease)];
     };
     const act = async () => {
@@ -59,7 +62,7 @@ async function lease(about, id, signal) {
     const found = await post("/api/lease", { id }, signal);
     if (!found)
         return [element("p", {}, "This lease has expired, was revoked, or never existed.")];
-    const times = element("p", {}, `Granted for ${duration(found.granted_seconds)}. Ends in `, timeLeft(found), ".");
+    const times = element("p", {}, `Granted for ${duration(found.granted_seconds)}. Expires in `, timeLeft(found), ".");
     return [times, ...keysOf(found), revokeControl(about, found.id)];
 }
 function lock(about, { name, count, queue }) {
@@ -76,7 +79,7 @@ function lock(about, { name, count, queue }) {
         held ? leaseLink(held.id) : "none",
         held ? timeLeft(held) : "never",
     ]);
-    const headers = ["Place", "Key", ...(isElection ? ["Value"] : []), "Since", "Lease", "Ends in"];
+    const headers = ["Position", "Key", ...(isElection ? ["Value"] : []), "Since", "Lease", "Expires in"];
     const holder = queue[0]?.lease;
     const next = holder
         ? `It is released when the ${isElection ? "leader" : "holder"} gives it up, or when its lease expires. If the lease is being renewed, its client is still running.`

@@ -1,7 +1,7 @@
 import { button, element, keyLink, problem } from "./element.js";
 import { Rates, watch } from "./rates.js";
 import { clockTime, counted, fromBase64, parse, query, show, size } from "./text.js";
-const EVENTS = 200;
+const EVENTS_MAX = 200;
 const WAITING = "Waiting for changes…";
 export class Live {
     prefix;
@@ -35,7 +35,7 @@ export class Live {
         };
         this.pause = button("Pause", () => (this.isRunning ? this.paused.abort() : void this.run()));
         const title = (text) => element("h2", {}, text);
-        this.element = element("section", { class: "live" }, element("h1", { class: "unseen" }, "Live"), element("form", { class: "bar", onsubmit: submit }, field, element("button", {}, "Watch"), this.pause, this.state), element("div", { class: "columns" }, element("div", {}, title("Events"), this.list), element("div", {}, title("Changes per second"), this.rates.ofFolders, title("Most written keys"), this.rates.ofKeys)));
+        this.element = element("section", { class: "live" }, element("h1", { class: "unseen" }, "Live"), element("form", { class: "bar", onsubmit: submit }, field, element("button", {}, "Watch"), this.pause, this.state), element("div", { class: "columns" }, element("div", {}, title("Events"), this.list), element("div", {}, title("Changes per second"), this.rates.folderTable, title("Most written keys"), this.rates.keyTable)));
         void this.run();
     }
     async run() {
@@ -63,8 +63,8 @@ export class Live {
         for (const event of events) {
             this.rates.count(event);
             this.pending.unshift({ event, at: Date.now() });
-            if (this.pending.length > EVENTS)
-                this.pending.length = EVENTS;
+            if (this.pending.length > EVENTS_MAX)
+                this.pending.length = EVENTS_MAX;
         }
     }
     draw() {
@@ -81,7 +81,7 @@ export class Live {
         });
         this.pending = [];
         this.list.prepend(...rows);
-        while (this.list.childElementCount > EVENTS)
+        while (this.list.childElementCount > EVENTS_MAX)
             this.list.lastElementChild?.remove();
     }
 }

@@ -3,7 +3,7 @@ import { element, quiet, share, table } from "./element.js";
 import { health } from "./health.js";
 import { Rates, watch } from "./rates.js";
 import { counted, number, size } from "./text.js";
-const ROWS = 20;
+const ROWS_MAX = 20;
 const RETRY_MILLIS = 3000;
 function rates(counters) {
     if (health.samples.length < 2)
@@ -29,8 +29,8 @@ const names = (members) => members.map(({ name, id }) => name || id).join(", ");
 const topRates = (all) => [...all]
     .filter(([, rate]) => rate > 0)
     .sort((a, b) => b[1] - a[1])
-    .slice(0, ROWS);
-function gaps(members, what) {
+    .slice(0, ROWS_MAX);
+function missingDataNotes(members, what) {
     const onEtcd = members.filter(({ metrics }) => metrics?.is_etched === false);
     const missing = members.filter(({ metrics }) => !metrics);
     return [
@@ -39,7 +39,7 @@ function gaps(members, what) {
     ];
 }
 function clients({ members }) {
-    const notes = gaps(members, "which client sends the requests. The calls and keys below may identify it");
+    const notes = missingDataNotes(members, "which client sends the requests. The calls and keys below may identify it");
     if (!members.some(({ metrics }) => metrics?.is_etched))
         return notes;
     const [requests, received, sent] = ["requests", "received_bytes", "sent_bytes"].map((name) => rates((metrics) => Object.entries(metrics.clients).map(([address, client]) => [address, client[name]])));
@@ -67,11 +67,11 @@ function calls() {
 function watchers({ members }) {
     const rows = members.flatMap(({ id, name, metrics }) => {
         if (!metrics?.is_etched)
-            return metrics?.slow_watchers ? [["not known", name || id, number(metrics.slow_watchers), "", ""]] : [];
+            return metrics?.slow_watchers ? [["unknown", name || id, number(metrics.slow_watchers), "", ""]] : [];
         return Object.entries(metrics.clients)
             .filter(([, client]) => client.slow_watchers > 0)
             .sort((a, b) => b[1].lag_revisions - a[1].lag_revisions)
-            .slice(0, ROWS)
+            .slice(0, ROWS_MAX)
             .map(([address, { slow_watchers, lag_revisions, pending_events }]) => [
             address,
             name || id,
@@ -80,11 +80,11 @@ function watchers({ members }) {
             number(pending_events),
         ]);
     });
-    const heads = ["Client", "Member", "Watchers", "Behind by", "Pending events"];
-    const none = members.some(({ metrics }) => metrics) ? [quiet("No watcher is behind.")] : [];
+    const headers = ["Client", "Member", "Watchers", "Behind by", "Pending events"];
+    const none = members.some(({ metrics }) => metrics) ? [quiet("No watchers are lagging.")] : [];
     return [
-        ...(rows.length > 0 ? [table(heads, rows, "Watchers that are behind")] : none),
-        ...gaps(members, "whose watchers are behind"),
+        ...(rows.length > 0 ? [table(headers, rows, "Lagging watchers")] : none),
+        ...missingDataNotes(members, "which clients have lagging watchers"),
     ];
 }
 async function countKeys(keys, signal) {
@@ -113,5 +113,5 @@ export function loadView(separator, signal) {
     };
     const keys = new Rates(separator);
     void countKeys(keys, signal);
-    return element("div", { class: "sections" }, element("h1", { class: "unseen" }, "Load"), sampled("Clients", clients), element("div", { class: "columns" }, part("Most written keys", keys.ofKeys), sampled("Calls", calls)), sampled("Watchers that are behind", watchers));
+    return element("div", { class: "sections" }, element("h1", { class: "unseen" }, "Load"), sampled("Clients", clients), element("div", { class: "columns" }, part("Most written keys", keys.keyTable), sampled("Calls", calls)), sampled("Lagging watchers", watchers));
 }

@@ -8,7 +8,7 @@ import { leasesView } from "./leases.js";
 import { Live } from "./live.js";
 import { loadView } from "./load.js";
 import { folderOf } from "./rates.js";
-import { refusal } from "./rights.js";
+import { treeError } from "./rights.js";
 import { Search, searchAddress, searchView } from "./search.js";
 import { fromBase64, number, parse, show, toBase64, utf8 } from "./text.js";
 import { revisionOf } from "./time.js";
@@ -80,7 +80,7 @@ class Keys {
                 tree.age.element.remove();
             };
             loading = tree.start().then(searchNames, async (error) => {
-                tree.element.replaceWith(await refusal(error));
+                tree.element.replaceWith(await treeError(error));
                 if (this.tree === tree)
                     this.source = "";
             });
@@ -234,37 +234,37 @@ async function main() {
             location.hash = hash;
     };
     const draw = async () => {
-        const now = route();
+        const current = route();
         running.abort();
         running = new AbortController();
-        const params = new URLSearchParams(separatorOf(now));
+        const params = new URLSearchParams(separatorOf(current));
         for (const link of document.querySelectorAll("nav a")) {
             const [path] = (link.getAttribute("href") ?? "").split("?");
             link.setAttribute("href", `${path}${params.size > 0 ? `?${params}` : ""}`);
-            if (path === `#/${now.view}`)
+            if (path === `#/${current.view}`)
                 link.setAttribute("aria-current", "page");
             else
                 link.removeAttribute("aria-current");
         }
-        if (now.view === "keys") {
+        if (current.view === "keys") {
             keys ??= new Keys(about);
             if (!keys.element.isConnected)
                 view.replaceChildren(keys.element);
-            await keys.show(now);
+            await keys.show(current);
             return;
         }
         const separator = parse(params.get("separator") ?? "/");
         const { signal } = running;
-        const lock = now.query.get("lock");
+        const lock = current.query.get("lock");
         const views = new Map([
-            ["live", () => new Live(fromBase64(now.query.get("prefix") ?? ""), separator, signal).element],
-            ["search", () => searchView(now.query, go, signal)],
-            ["leases", () => leasesView(about, now.key ?? "", lock === null ? undefined : fromBase64(lock), signal)],
+            ["live", () => new Live(fromBase64(current.query.get("prefix") ?? ""), separator, signal).element],
+            ["search", () => searchView(current.query, go, signal)],
+            ["leases", () => leasesView(about, current.key ?? "", lock === null ? undefined : fromBase64(lock), signal)],
             ["load", () => loadView(separator, signal)],
         ]);
         keys?.leave();
         const hadFocus = view.contains(document.activeElement);
-        view.replaceChildren(views.get(now.view)?.() ?? clusterView(separator, signal));
+        view.replaceChildren(views.get(current.view)?.() ?? clusterView(separator, signal));
         if (hadFocus)
             (view.querySelector("input") ?? view).focus();
     };

@@ -3,7 +3,7 @@ import { update } from "./clock.js";
 import { element, keyLink, quiet, share, table } from "./element.js";
 import { fromBase64, query, show, size, toBase64 } from "./text.js";
 const WINDOW_SECONDS = 10;
-const RATES = 12;
+const ROWS_MAX = 12;
 export async function watch(prefix, revision, receive, signal) {
     for await (const batch of lines("/api/events", { prefix: toBase64(prefix), revision }, signal)) {
         receive(batch);
@@ -18,8 +18,8 @@ function add(counts, key, changes, bytes) {
 }
 export class Rates {
     separator;
-    ofKeys = element("div", { class: "rates" });
-    ofFolders = element("div", { class: "rates" });
+    keyTable = element("div", { class: "rates" });
+    folderTable = element("div", { class: "rates" });
     counts = [];
     constructor(separator) {
         this.separator = separator;
@@ -30,7 +30,7 @@ export class Rates {
     }
     clear(text) {
         this.counts = [];
-        for (const part of [this.ofKeys, this.ofFolders])
+        for (const part of [this.keyTable, this.folderTable])
             part.replaceChildren(quiet(text));
     }
     draw() {
@@ -49,15 +49,15 @@ export class Rates {
         }
         this.counts = [{ start: now, keys: new Map() }, ...this.counts].slice(0, WINDOW_SECONDS);
         const folderLink = (prefix) => element("a", { href: `#/live?${query(prefix, this.separator)}` }, element("bdi", {}, show(prefix)));
-        update(this.ofKeys, [
+        update(this.keyTable, [
             ranking(keys, seconds, (key) => keyLink(key, query("", this.separator)), "Key", "Most written keys"),
         ]);
-        update(this.ofFolders, [ranking(groups, seconds, folderLink, "Prefix", "Changes per second")]);
+        update(this.folderTable, [ranking(groups, seconds, folderLink, "Prefix", "Changes per second")]);
         return { total: [...groups.values()].reduce((sum, { changes }) => sum + changes, 0), seconds: Math.round(seconds) };
     }
 }
 function ranking(counts, seconds, link, header, label) {
-    const ranked = [...counts].sort((a, b) => b[1].changes - a[1].changes).slice(0, RATES);
+    const ranked = [...counts].sort((a, b) => b[1].changes - a[1].changes).slice(0, ROWS_MAX);
     if (!ranked[0])
         return quiet(`Nothing has changed in the last ${Math.round(seconds)} s.`);
     const top = ranked[0][1].changes;

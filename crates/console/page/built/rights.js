@@ -28,7 +28,7 @@ function link(permission) {
         return text;
     return element("a", { href: `#/keys?prefix=${encodeURIComponent(toBase64(prefix))}` }, text);
 }
-export async function refusal(error) {
+export async function treeError(error) {
     const isDenied = error instanceof ApiError && error.status === DENIED;
     if (!isDenied)
         return element("div", { class: "tree refused" }, problem(error));

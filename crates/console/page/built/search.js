@@ -2,7 +2,7 @@ import { post } from "./api.js";
 import { secondsSince, ticking } from "./clock.js";
 import { button, element, keyLink, problem } from "./element.js";
 import { counted, duration, fromBase64, number, parse, show, toBase64, utf8 } from "./text.js";
-const MATCHES = 100;
+const PAGE_MATCHES = 100;
 export function searchAddress({ text, prefix, inValues, revision }) {
     const query = new URLSearchParams({ text: toBase64(text) });
     if (prefix !== "")
@@ -17,7 +17,7 @@ export class Search {
     params;
     signal;
     list = element("ol", { class: "names matches", "aria-label": "Matches" });
-    bar = element("progress", { "aria-label": "Keys that were searched", value: 0 });
+    bar = element("progress", { "aria-label": "Search progress", value: 0 });
     state = element("span", { role: "status" });
     failure = element("div");
     control = button("Stop", () => (this.running ? this.running.abort() : void this.run()));
@@ -42,7 +42,7 @@ export class Search {
     }
     async run() {
         const { text, prefix, inValues, revision } = this.params;
-        const limit = this.list.childElementCount + MATCHES;
+        const limit = this.list.childElementCount + PAGE_MATCHES;
         this.running = new AbortController();
         const signal = AbortSignal.any([this.signal, this.running.signal]);
         [this.control.textContent, this.state.textContent] = ["Stop", "Searching…"];
@@ -82,14 +82,14 @@ export function searchView(query, go, signal) {
     const params = { text, prefix, inValues: !query.has("names"), revision: Number(query.get("revision") ?? 0) };
     const field = (label, value, placeholder) => element("input", { type: "search", value, spellcheck: "false", "aria-label": label, placeholder });
     const textInput = field("Text", text.split("\\").map(show).join("\\"), "Text, such as checkout");
-    const prefixInput = field("Prefix", show(prefix), "Only below this prefix");
+    const prefixInput = field("Prefix", show(prefix), "Limit to this prefix");
     const inValues = element("input", { type: "checkbox", checked: params.inValues });
     const onsubmit = (event) => {
         event.preventDefault();
         const entered = { text: utf8(textInput.value), prefix: parse(prefixInput.value), inValues: inValues.checked };
         go(searchAddress({ ...params, ...entered }));
     };
-    const label = element("label", {}, inValues, " Also in values");
-    const hint = "The console reads every key below the prefix, one page at a time. Searching only names is cheaper.";
+    const label = element("label", {}, inValues, " Include values");
+    const hint = "The console reads every key under the prefix, one page at a time. Searching only names is cheaper.";
     return element("div", { class: "sections" }, element("h1", { class: "unseen" }, "Search"), element("form", { class: "bar", role: "search", onsubmit }, textInput, prefixInput, label, element("button", { class: "main" }, "Find")), text === "" ? element("p", { class: "quiet" }, hint) : new Search(params, signal).element);
 }

@@ -31,13 +31,13 @@ export async function revisionOf(typed) {
         throw new Error(`${time(at)} is in the future.`);
     const { revision, edge, unsure } = await post("/api/moment", { time: at });
     if (revision === null)
-        throw new Error(`The backup begins later, at ${time(edge ?? at)}.`);
+        throw new Error(`That time is before the start of the backup, ${time(edge ?? at)}.`);
     if (edge !== null)
         return { revision, note: `The backup ends at ${time(edge)}, before the time that you entered.` };
     const caveat = unsure
         ? ` This may be inaccurate: the backup has no exact times from ${unsure.map(time).join(" to ")}.`
         : "";
-    return { revision, note: `It was current at ${time(at)}.${caveat}` };
+    return { revision, note: `This revision was current at ${time(at)}.${caveat}` };
 }
 export async function fetchTimes(pending, signal) {
     for (let attempt = 0; attempt < TIMES_ATTEMPTS && pending.size > 0 && !signal.aborted; attempt += 1) {

@@ -3,10 +3,10 @@ import { Age, pause } from "./clock.js";
 import { element } from "./element.js";
 import { fromBase64, number, show, toBase64 } from "./text.js";
 const ROW_PIXELS = 28;
-const ROWS_AROUND = 12;
-const ROWS_AHEAD = 200;
-const COUNTS = 20;
-const FEW_ROWS = 5;
+const OVERSCAN_ROWS = 12;
+const PREFETCH_ROWS = 200;
+const COUNT_BATCH_SIZE = 20;
+const AUTO_EXPAND_ROWS_MAX = 5;
 const FIRST_PAUSE_MILLIS = 1000;
 function pending(level) {
     return { kind: "more", key: "", label: "Loading…", level, position: level.size + 1, isOpen: false };
@@ -19,7 +19,7 @@ export class Tree {
     age = new Age();
     rows = [];
     refreshed = "";
-    space;
+    container;
     lines = new Map();
     current = -1;
     isCounting = false;
@@ -30,16 +30,16 @@ export class Tree {
     constructor(source, select) {
         this.source = source;
         this.select = select;
-        this.space = element("div", { class: "rows", role: "presentation" });
+        this.container = element("div", { class: "rows", role: "presentation" });
         this.element = element("div", {
             class: "tree",
             role: "tree",
             tabindex: 0,
             "aria-label": "Keys",
             onscroll: () => this.draw(),
-            onkeydown: (event) => this.press(event),
+            onkeydown: (event) => this.onKeyDown(event),
             onclick: (event) => this.activate(this.rowIndex(event)),
-        }, this.space);
+        }, this.container);
         new ResizeObserver(() => this.draw()).observe(this.element);
     }
     async start() {
@@ -52,7 +52,7 @@ export class Tree {
             throw top.error;
         this.draw();
         const [folder, other] = this.rows.filter((row) => row.kind === "folder");
-        if (prefix === "" && this.rows.length <= FEW_ROWS && folder && !other && !folder.isOpen)
+        if (prefix === "" && this.rows.length <= AUTO_EXPAND_ROWS_MAX && folder && !other && !folder.isOpen)
             await this.open(folder);
         if (revision > 0)
             return;
@@ -75,8 +75,8 @@ export class Tree {
         for (const level of new Set(visible.map((row) => row.level)))
             await this.refreshLevel(level, visible);
         const folders = this.visible().filter((row) => row.kind === "folder");
-        for (let at = 0; at < folders.length; at += COUNTS)
-            await this.readCounts(folders.slice(at, at + COUNTS));
+        for (let at = 0; at < folders.length; at += COUNT_BATCH_SIZE)
+            await this.readCounts(folders.slice(at, at + COUNT_BATCH_SIZE));
         this.refreshed = state;
         this.draw();
         return true;
@@ -111,12 +111,12 @@ export class Tree {
         const isOld = ([row]) => isLoaded(row) && isCovered(row.key);
         const old = new Map(groups.filter(isOld).map((group) => [group[0].key, group]));
         const children = page.children.map(({ key, is_folder }) => ({ key: fromBase64(key), is_folder }));
-        const now = children
+        const fresh = children
             .filter(({ key }) => isCovered(key))
             .map(({ key, is_folder }) => old.get(key) ?? [this.child(level, is_folder ? "folder" : "key", key)]);
         const isBefore = ([row]) => isLoaded(row) && row.key < from;
         const after = groups.filter((group) => !isOld(group) && !isBefore(group) && group[0].kind !== "empty");
-        const merged = [...groups.filter(isBefore), ...now, ...after];
+        const merged = [...groups.filter(isBefore), ...fresh, ...after];
         if (merged.length === 0)
             merged.push([{ ...pending(level), kind: "empty", label: "No keys" }]);
         for (const [index, [row]] of merged.entries())
@@ -214,11 +214,11 @@ export class Tree {
     }
     draw() {
         const { scrollTop, clientHeight } = this.element;
-        const first = Math.max(0, Math.floor(scrollTop / ROW_PIXELS) - ROWS_AROUND);
-        const last = Math.min(this.rows.length, Math.ceil((scrollTop + clientHeight) / ROW_PIXELS) + ROWS_AROUND);
-        this.space.style.height = `${this.rows.length * ROW_PIXELS}px`;
+        const first = Math.max(0, Math.floor(scrollTop / ROW_PIXELS) - OVERSCAN_ROWS);
+        const last = Math.min(this.rows.length, Math.ceil((scrollTop + clientHeight) / ROW_PIXELS) + OVERSCAN_ROWS);
+        this.container.style.height = `${this.rows.length * ROW_PIXELS}px`;
         this.drawLines(first, last);
-        for (const row of this.rows.slice(first, last + ROWS_AHEAD))
+        for (const row of this.rows.slice(first, last + PREFETCH_ROWS))
             if (row.kind === "more")
                 void this.load(row);
         if (first <= this.current && this.current < last)
@@ -249,12 +249,12 @@ export class Tree {
         for (const [row, old] of before)
             if (this.lines.get(row) !== old)
                 old.line.remove();
-        let next = this.space.firstElementChild;
+        let next = this.container.firstElementChild;
         for (const { line } of this.lines.values()) {
             if (line === next)
                 next = line.nextElementSibling;
             else
-                this.space.insertBefore(line, next);
+                this.container.insertBefore(line, next);
         }
     }
     line(row, index) {
@@ -276,12 +276,12 @@ export class Tree {
         return line;
     }
     async count(first, last) {
-        const open = this.rows.slice(first, last).filter((row) => row.kind === "folder" && row.count === undefined);
-        if (this.isCounting || !this.canCount || open.length === 0)
+        const uncounted = this.rows.slice(first, last).filter((row) => row.kind === "folder" && row.count === undefined);
+        if (this.isCounting || !this.canCount || uncounted.length === 0)
             return;
         this.isCounting = true;
         try {
-            await this.readCounts(open.slice(0, COUNTS));
+            await this.readCounts(uncounted.slice(0, COUNT_BATCH_SIZE));
         }
         catch {
             this.canCount = false;
@@ -302,7 +302,7 @@ export class Tree {
         const line = event.target.closest("[role=treeitem]");
         if (line)
             return Number(line.id.slice("row-".length));
-        return Math.floor((event.clientY - this.space.getBoundingClientRect().top) / ROW_PIXELS);
+        return Math.floor((event.clientY - this.container.getBoundingClientRect().top) / ROW_PIXELS);
     }
     activate(index) {
         const row = this.rows[index];
@@ -323,7 +323,7 @@ export class Tree {
         else
             void this.open(folder);
     }
-    press(event) {
+    onKeyDown(event) {
         if (event.ctrlKey || event.metaKey || event.altKey)
             return;
         const row = this.rows[this.current];

@@ -2,7 +2,7 @@ import { post } from "./api.js";
 import { confirmation } from "./change.js";
 import { element, notify, quiet } from "./element.js";
 import { counted, fromBase64, number, show, toBase64 } from "./text.js";
-const NAMES = 200;
+const PREVIEW_KEYS_MAX = 200;
 export function undelete(prefix, revision, changed) {
     let shown = 0;
     const pages = async (path, report, signal) => {
@@ -15,7 +15,7 @@ export function undelete(prefix, revision, changed) {
                 throw error;
             });
             [shown, from] = [page.shown, page.next];
-            totals.names.push(...page.keys.slice(0, NAMES - totals.names.length));
+            totals.names.push(...page.keys.slice(0, PREVIEW_KEYS_MAX - totals.names.length));
             totals.keys += page.keys.length;
             totals.existing += page.existing;
             totals.withoutLease += page.without_lease;
@@ -45,6 +45,6 @@ export function undelete(prefix, revision, changed) {
         notify(`${counted(keys, "key")} restored${isDone ? "" : " before you stopped"}`);
         changed();
     };
-    const title = `Restore the deleted keys ${prefix === "" ? "of the whole store" : `below ${show(prefix)}`}?`;
+    const title = `Restore the deleted keys ${prefix === "" ? "in the whole store" : `under ${show(prefix)}`}?`;
     return confirmation({ title, action: "Restore", isRisky: false, preview, act });
 }
