@@ -153,8 +153,8 @@ where
     let stop = connection.info.stop.clone();
     let stream = half_close::Reader::new(stream, connection.half_close.clone());
     let socket = gather_writes::BufferedSocket::new(stream);
-    let begins_http2 = tokio::select! {
-        begins = socket.begins_with(http2::PREFACE) => begins?,
+    let has_http2_preface = tokio::select! {
+        has_preface = socket.begins_with(http2::PREFACE) => has_preface?,
         () = first_byte_timeout(connection.service) => return Ok(()),
         () = wait_for_stop(stop.clone()) => return Ok(()),
     };
@@ -167,7 +167,7 @@ where
         Service::Grpc => true,
         // Go's server supports HTTP/2 only over TLS.
         Service::Http(_) if !connection.secure => false,
-        Service::GrpcAndHttp | Service::Http(_) => begins_http2,
+        Service::GrpcAndHttp | Service::Http(_) => has_http2_preface,
     };
     if !is_http2 {
         if frontend.budgets.limit.is_some() && !connection.is_peer() {
@@ -180,7 +180,7 @@ where
         return Box::pin(serve_with_hyper(frontend, connection, socket, before_body, stop)).await;
     }
     let has_grpc = !matches!(connection.service, Service::Http(_));
-    if has_grpc && begins_http2 {
+    if has_grpc && has_http2_preface {
         tokio::select! {
             is_open = Box::pin(hold_handshake(&frontend, &socket)) => if !is_open? {
                 return Ok(());
@@ -188,7 +188,7 @@ where
             () = wait_for_stop(stop.clone()) => return Ok(()),
         }
     }
-    let handler = Arc::clone(&frontend);
+    let handler_frontend = Arc::clone(&frontend);
     let remote = connection.remote();
     let info = Rc::clone(&connection.info);
     let config = &frontend.config;
@@ -198,8 +198,8 @@ where
         keepalive,
         memory_limit: frontend.budgets.limit,
     };
-    let response = move |request| handle_http2(Arc::clone(&handler), &connection, request);
-    let mut connection = http2::Connection::new(socket.handle(), remote, settings, response);
+    let handler = move |request| handle_http2(Arc::clone(&handler_frontend), &connection, request);
+    let mut connection = http2::Connection::new(socket.handle(), remote, settings, handler);
     tokio::select! {
         result = gather_writes::run_buffered(&socket, Pin::new(&mut connection)) => return result,
         () = wait_for_stop(stop.clone()) => {}
@@ -211,8 +211,8 @@ where
         result = gather_writes::run_buffered(&socket, Pin::new(&mut connection)) => return result,
         () = wait_for_stop(stop) => {}
     }
-    let rest = gather_writes::run_buffered(&socket, Pin::new(&mut connection));
-    tokio::time::timeout(drain_timeout(&frontend, false), rest).await.unwrap_or(Ok(()))
+    let drain = gather_writes::run_buffered(&socket, Pin::new(&mut connection));
+    tokio::time::timeout(drain_timeout(&frontend, false), drain).await.unwrap_or(Ok(()))
 }
 
 /// Delays the HTTP/2 handshake while gRPC clients should use other members, as etcd does before it has joined its
@@ -222,13 +222,13 @@ async fn hold_handshake<S: AsyncRead + Unpin>(
     frontend: &Frontend,
     socket: &gather_writes::BufferedSocket<S>,
 ) -> io::Result<bool> {
-    let is_usable = frontend.across_restarts(|api| async move {
+    let ready = frontend.across_restarts(|api| async move {
         api.member.lifecycle.visible().await;
         v3rpc::Redirects::delay_handshake(&api).await;
     });
     tokio::select! {
         biased;
-        result = is_usable => Ok(result.is_ok()),
+        result = ready => Ok(result.is_ok()),
         has_request = http2::first_request(socket) => has_request,
     }
 }
@@ -253,23 +253,23 @@ async fn serve_with_hyper<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
-    let own_frontend = Arc::clone(&frontend);
+    let connection_frontend = Arc::clone(&frontend);
     let is_peer = connection.is_peer();
     let builder = builder(&frontend.config, &connection);
     let upgraded = connection.upgraded.clone();
-    let response = service_fn(move |mut request: Request<Incoming>| {
+    let service = service_fn(move |mut request: Request<Incoming>| {
         before_body(&mut request);
-        let answering =
+        let response =
             handle_http(Arc::clone(&frontend), &connection, request.map(HttpRequestBody::Hyper));
-        async { Ok::<_, std::convert::Infallible>(answering.await) }
+        async { Ok::<_, std::convert::Infallible>(response.await) }
     });
-    let connection = builder.serve_connection(TokioIo::new(socket.handle()), response);
+    let connection = builder.serve_connection(TokioIo::new(socket.handle()), service);
     let mut connection = pin!(connection);
     tokio::select! {
         result = gather_writes::run_buffered(&socket, connection.as_mut()) => {
             return match upgraded.take() {
                 Some(call) if result.is_ok() => {
-                    let serving = serve_websocket(&own_frontend, call, &socket, stop);
+                    let serving = serve_websocket(&connection_frontend, call, &socket, stop);
                     Box::pin(serving).await
                 }
                 _ => result,
@@ -277,8 +277,8 @@ where
         }
         () = wait_for_stop(stop.clone()) => connection.as_mut().graceful_shutdown(),
     }
-    let rest = gather_writes::run_buffered(&socket, connection);
-    match tokio::time::timeout(drain_timeout(&own_frontend, is_peer), rest).await {
+    let drain = gather_writes::run_buffered(&socket, connection);
+    match tokio::time::timeout(drain_timeout(&connection_frontend, is_peer), drain).await {
         Ok(result) => result,
         Err(_) => Ok(()),
     }
@@ -300,14 +300,14 @@ async fn serve_websocket<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let late = async {
+    let drain_expired = async {
         wait_for_stop(stop).await;
         tokio::time::sleep(drain_timeout(frontend, false)).await;
     };
     let serving = pin!(call.serve(socket.handle()));
     tokio::select! {
         result = gather_writes::run_buffered::<_, _, io::Error>(socket, serving) => Ok(result?),
-        () = late => Ok(()),
+        () = drain_expired => Ok(()),
     }
 }
 

@@ -122,9 +122,9 @@ async fn transfer_leadership(member: &MemberState, pause: &impl AsyncFn(Duration
     {
         return;
     }
-    let Some(to) = longest_connected(&member.cluster, &member.peers) else { return };
+    let Some(successor) = longest_connected(&member.cluster, &member.peers) else { return };
     let deadline = clock::now() + member.config.request_timeout();
-    member.raft.send(Event::Resign(to));
+    member.raft.send(Event::Resign(successor));
     while !member.raft.is_following() {
         // When all members stop together, no peer is left to take over.
         if clock::now() >= deadline || longest_connected(&member.cluster, &member.peers).is_none() {

@@ -60,13 +60,13 @@ impl SpillStore for SpillFile {
     fn write(
         &self,
         bytes: usize,
-        part: &dyn Fn(Range<usize>) -> Bytes,
+        slice: &dyn Fn(Range<usize>) -> Bytes,
     ) -> io::Result<Box<dyn SpilledBytes>> {
         let member = self.member.lock().upgrade();
         let member = member.ok_or_else(|| io::Error::other("the member has stopped"))?;
         let path = member.config.paths().member.join(format!("answer-{:x}", member.raft.next_id()));
         let file = self.open(&member.store.pins, &path)?;
-        Ok(Box::new(file.write(member.space.disk_available_bytes(), bytes, part)?))
+        Ok(Box::new(file.write(member.space.disk_available_bytes(), bytes, slice)?))
     }
 }
 
@@ -82,11 +82,12 @@ impl SpillFile {
             return Ok(open);
         }
         let file = pins.create_unnamed(path)?;
-        let mut known = self.open.lock();
+        let mut current = self.open.lock();
         // Another thread may have opened a file first.
-        let open =
-            known.upgrade().unwrap_or_else(|| Arc::new(OpenFile { file, space: Mutex::default() }));
-        *known = Arc::downgrade(&open);
+        let open = current
+            .upgrade()
+            .unwrap_or_else(|| Arc::new(OpenFile { file, space: Mutex::default() }));
+        *current = Arc::downgrade(&open);
         Ok(open)
     }
 }
@@ -97,12 +98,12 @@ impl OpenFile {
         self: Arc<Self>,
         available: u64,
         bytes: usize,
-        part: &dyn Fn(Range<usize>) -> Bytes,
+        slice: &dyn Fn(Range<usize>) -> Bytes,
     ) -> io::Result<Spilled> {
         let blocks = self.space.lock().allocate(bytes.div_ceil(BLOCK), available)?;
         let spilled = Spilled { open: self, blocks, bytes };
-        for (start, at) in (0..bytes).step_by(BLOCK).zip(&spilled.blocks) {
-            spilled.open.file.write_all_at(&part(start..bytes.min(start + BLOCK)), *at)?;
+        for (start, offset) in (0..bytes).step_by(BLOCK).zip(&spilled.blocks) {
+            spilled.open.file.write_all_at(&slice(start..bytes.min(start + BLOCK)), *offset)?;
         }
         Ok(spilled)
     }
@@ -123,28 +124,30 @@ impl OpenFile {
 
 impl BlockAllocator {
     fn allocate(&mut self, blocks: usize, available: u64) -> io::Result<Vec<u64>> {
-        let [wanted, free] = [blocks, self.free.len()].map(|blocks| (blocks * BLOCK) as u64);
-        let used = self.length - free + wanted;
+        let [requested, free] = [blocks, self.free.len()].map(|blocks| (blocks * BLOCK) as u64);
+        let used = self.length - free + requested;
         if used > FILE_BYTES_MAX {
             return Err(io::Error::other("the file for slow clients is full"));
         }
-        if wanted > available.saturating_sub(FREE_BYTES_MIN.max(used)) {
+        if requested > available.saturating_sub(FREE_BYTES_MIN.max(used)) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.free.extend((self.length..used).step_by(BLOCK));
         self.length = self.length.max(used);
-        let mut taken = self.free.split_off(self.free.len() - blocks);
-        taken.sort_unstable();
-        Ok(taken)
+        let mut allocated = self.free.split_off(self.free.len() - blocks);
+        allocated.sort_unstable();
+        Ok(allocated)
     }
 }
 
 impl SpilledBytes for Spilled {
-    /// Reads up to `most` bytes at offset `at`, but never past the end of a block.
-    fn read(&self, at: usize, most: usize) -> io::Result<Bytes> {
-        let mut piece = vec![0; most.min(BLOCK - at % BLOCK).min(self.bytes - at)];
-        self.open.file.read_exact_at(&mut piece, self.blocks[at / BLOCK] + (at % BLOCK) as u64)?;
-        Ok(piece.into())
+    /// Reads up to `max_bytes` bytes at `offset`, but never past the end of a block.
+    fn read(&self, offset: usize, max_bytes: usize) -> io::Result<Bytes> {
+        let mut chunk = vec![0; max_bytes.min(BLOCK - offset % BLOCK).min(self.bytes - offset)];
+        self.open
+            .file
+            .read_exact_at(&mut chunk, self.blocks[offset / BLOCK] + (offset % BLOCK) as u64)?;
+        Ok(chunk.into())
     }
 }
 
@@ -170,8 +173,9 @@ mod tests {
     fn responses_share_the_spill_file_and_reuse_freed_blocks() {
         const BYTES: usize = 2 * BLOCK + 7;
         let path = std::env::temp_dir().join(format!("etched-spill-{}", std::process::id()));
-        let data =
-            |step, range: Range<usize>| range.map(|at| (at * step % 251) as u8).collect::<Bytes>();
+        let data = |step, range: Range<usize>| {
+            range.map(|offset| (offset * step % 251) as u8).collect::<Bytes>()
+        };
         let file = SpillFile::default();
         let write = |step: usize| {
             file.open(&PinnedPaths::default(), &path)?
@@ -196,8 +200,8 @@ mod tests {
         let fits = |mebibytes: usize, free: u64| {
             BlockAllocator::default().allocate((mebibytes << 20) / BLOCK, free << 20).is_ok()
         };
-        for (most, free) in [(44, 300), (400, 800), (1024, 9000)] {
-            assert!(fits(most, free) && !fits(most + 1, free), "{free}");
+        for (max_mebibytes, free) in [(44, 300), (400, 800), (1024, 9000)] {
+            assert!(fits(max_mebibytes, free) && !fits(max_mebibytes + 1, free), "{free}");
         }
     }
 }

@@ -35,8 +35,8 @@ impl<R> Clone for FairSemaphore<R> {
 }
 
 impl<R: AdmissionPolicy> FairSemaphore<R> {
-    pub(crate) fn new(rule: R) -> Self {
-        Self(Arc::new(Mutex::new(FairQueue::new(rule))))
+    pub(crate) fn new(policy: R) -> Self {
+        Self(Arc::new(Mutex::new(FairQueue::new(policy))))
     }
 
     pub(crate) fn used(&self, caller: CallerId) -> Usage {
@@ -49,16 +49,16 @@ impl<R: AdmissionPolicy> FairSemaphore<R> {
         queue.used(CallerId::Connection(0)).total + queue.waiting()
     }
 
-    /// Whether at least `most` requests are waiting, and more than [`WAITERS_PER_CALLER_MIN`] of them belong to this
-    /// caller.
-    pub(crate) fn has_too_many_waiters(&self, caller: CallerId, most: usize) -> bool {
+    /// Whether at least `max_waiters` requests are waiting, and more than [`WAITERS_PER_CALLER_MIN`] of them belong
+    /// to this caller.
+    pub(crate) fn has_too_many_waiters(&self, caller: CallerId, max_waiters: usize) -> bool {
         let queue = self.0.lock();
-        queue.waiting() >= most && queue.waiting_by_caller(caller) > WAITERS_PER_CALLER_MIN
+        queue.waiting() >= max_waiters && queue.waiting_by_caller(caller) > WAITERS_PER_CALLER_MIN
     }
 
     /// Returns a permit if one is available without waiting.
-    pub(crate) fn try_acquire(&self, caller: CallerId, claim: Demand) -> Option<Permit<R>> {
-        let admission = self.0.lock().try_run(caller, claim)?;
+    pub(crate) fn try_acquire(&self, caller: CallerId, demand: Demand) -> Option<Permit<R>> {
+        let admission = self.0.lock().try_run(caller, demand)?;
         Some(Permit { semaphore: self.clone(), caller, admission })
     }
 
@@ -69,9 +69,9 @@ impl<R: AdmissionPolicy> FairSemaphore<R> {
     }
 
     /// Enqueues a request immediately. The future resolves to its permit.
-    pub(crate) fn acquire(&self, caller: CallerId, claim: Demand) -> Acquire<R> {
-        let number = Some(self.0.lock().push(caller, claim));
-        Acquire { semaphore: self.clone(), caller, number }
+    pub(crate) fn acquire(&self, caller: CallerId, demand: Demand) -> Acquire<R> {
+        let ticket = Some(self.0.lock().push(caller, demand));
+        Acquire { semaphore: self.clone(), caller, ticket }
     }
 }
 
@@ -81,25 +81,25 @@ pub(crate) struct Acquire<R: AdmissionPolicy> {
     semaphore: FairSemaphore<R>,
     caller: CallerId,
     /// The request's number in the queue, or `None` once the future has returned its permit.
-    number: Option<u64>,
+    ticket: Option<u64>,
 }
 
 impl<R: AdmissionPolicy> Future for Acquire<R> {
     type Output = Permit<R>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Permit<R>> {
-        let number = self.number.expect("a future is not polled after its end");
-        let polled = self.semaphore.0.lock().poll(self.caller, number, cx.waker());
+        let ticket = self.ticket.expect("the future is not polled after completion");
+        let polled = self.semaphore.0.lock().poll(self.caller, ticket, cx.waker());
         let Some(admission) = polled else { return Poll::Pending };
-        self.number = None;
+        self.ticket = None;
         Poll::Ready(Permit { semaphore: self.semaphore.clone(), caller: self.caller, admission })
     }
 }
 
 impl<R: AdmissionPolicy> Drop for Acquire<R> {
     fn drop(&mut self) {
-        if let Some(number) = self.number {
-            self.semaphore.0.lock().cancel(self.caller, number);
+        if let Some(ticket) = self.ticket {
+            self.semaphore.0.lock().cancel(self.caller, ticket);
         }
     }
 }
@@ -119,8 +119,8 @@ impl<R: AdmissionPolicy> Permit<R> {
 
     /// Changes how much capacity the permit occupies, without waiting.
     pub(crate) fn resize(&mut self, size: usize) {
-        let before = std::mem::replace(&mut self.admission.size, size);
-        self.semaphore.0.lock().resize(self.caller, before, size);
+        let old_size = std::mem::replace(&mut self.admission.size, size);
+        self.semaphore.0.lock().resize(self.caller, old_size, size);
     }
 
     /// Adds to the request's cost, so that the caller's later requests wait longer.

@@ -51,11 +51,11 @@ pub(crate) enum AdmissionDecision {
 
 /// Decides how much may run at the same time.
 pub(crate) trait AdmissionPolicy: Send + 'static {
-    fn decide(&mut self, claim: Demand, used: Usage) -> AdmissionDecision;
+    fn decide(&mut self, demand: Demand, used: Usage) -> AdmissionDecision;
 
     /// Whether a request may run immediately without using capacity. Called only if the request's caller has no waiting
     /// requests. `running` is the number of requests that this caller has in progress.
-    fn is_exempt(&self, _claim: Demand, _running: usize) -> bool {
+    fn is_exempt(&self, _demand: Demand, _running: usize) -> bool {
         false
     }
 }
@@ -70,8 +70,8 @@ pub(super) struct Admission {
 
 #[derive(Debug)]
 struct Request {
-    number: u64,
-    claim: Demand,
+    ticket: u64,
+    demand: Demand,
     waker: Option<Waker>,
     admission: Option<Admission>,
 }
@@ -103,13 +103,13 @@ pub(super) struct FairQueue<R> {
     virtual_time: u64,
     used: usize,
     waiting: usize,
-    last_number: u64,
+    last_ticket: u64,
 }
 
 impl<R: AdmissionPolicy> FairQueue<R> {
-    pub(super) fn new(rule: R) -> Self {
+    pub(super) fn new(policy: R) -> Self {
         let (callers, next) = Default::default();
-        Self { policy: rule, callers, next, virtual_time: 0, used: 0, waiting: 0, last_number: 0 }
+        Self { policy, callers, next, virtual_time: 0, used: 0, waiting: 0, last_ticket: 0 }
     }
 
     /// Number of requests that wait.
@@ -126,19 +126,19 @@ impl<R: AdmissionPolicy> FairQueue<R> {
     }
 
     /// Starts a request immediately, unless it would overtake another request or the policy does not admit it.
-    pub(super) fn try_run(&mut self, id: CallerId, claim: Demand) -> Option<Admission> {
-        let known = self.callers.get(&id);
-        if known.is_some_and(|caller| !caller.requests.is_empty()) {
+    pub(super) fn try_run(&mut self, id: CallerId, demand: Demand) -> Option<Admission> {
+        let existing = self.callers.get(&id);
+        if existing.is_some_and(|caller| !caller.requests.is_empty()) {
             return None;
         }
-        let (running, by_caller) = known.map_or((0, 0), |caller| (caller.running, caller.used));
+        let (running, by_caller) = existing.map_or((0, 0), |caller| (caller.running, caller.used));
         let used = Usage { total: self.used, by_caller };
-        if self.policy.is_exempt(claim, running) {
+        if self.policy.is_exempt(demand, running) {
             Some(self.run(id, 0))
         } else if self.next.is_empty()
-            && self.policy.decide(claim, used) == AdmissionDecision::Admit
+            && self.policy.decide(demand, used) == AdmissionDecision::Admit
         {
-            Some(self.run(id, claim.size))
+            Some(self.run(id, demand.size))
         } else {
             None
         }
@@ -155,22 +155,22 @@ impl<R: AdmissionPolicy> FairQueue<R> {
     }
 
     /// Adds a request. Returns its number.
-    pub(super) fn push(&mut self, id: CallerId, claim: Demand) -> u64 {
-        self.last_number += 1;
+    pub(super) fn push(&mut self, id: CallerId, demand: Demand) -> u64 {
+        self.last_ticket += 1;
         self.waiting += 1;
-        let request = Request { number: self.last_number, claim, waker: None, admission: None };
+        let request = Request { ticket: self.last_ticket, demand, waker: None, admission: None };
         self.callers.entry(id).or_default().requests.push_back(request);
         self.update(id);
         self.admit();
-        self.last_number
+        self.last_ticket
     }
 
     /// Starts a request if it has been admitted and no earlier request from the same caller is still queued. Otherwise
     /// registers `waker`, which is woken when the request may be able to start.
-    pub(super) fn poll(&mut self, id: CallerId, number: u64, waker: &Waker) -> Option<Admission> {
-        let (caller, at) = self.find(id, number);
-        let Some(admission) = caller.requests[at].admission.filter(|_| at == 0) else {
-            caller.requests[at].waker = Some(waker.clone());
+    pub(super) fn poll(&mut self, id: CallerId, ticket: u64, waker: &Waker) -> Option<Admission> {
+        let (caller, index) = self.find(id, ticket);
+        let Some(admission) = caller.requests[index].admission.filter(|_| index == 0) else {
+            caller.requests[index].waker = Some(waker.clone());
             return None;
         };
         caller.requests.pop_front();
@@ -181,17 +181,17 @@ impl<R: AdmissionPolicy> FairQueue<R> {
     }
 
     /// Removes a request that has not started yet.
-    pub(super) fn cancel(&mut self, id: CallerId, number: u64) {
-        let (caller, at) = self.find(id, number);
-        let request = caller.requests.remove(at).expect("it was found");
+    pub(super) fn cancel(&mut self, id: CallerId, ticket: u64) {
+        let (caller, index) = self.find(id, ticket);
+        let request = caller.requests.remove(index).expect("`find` returns a valid index");
         if let Some(admission) = request.admission {
             caller.admitted -= 1;
             caller.running += 1;
             caller.wake_first();
             return self.release(id, admission.size);
         }
-        if let Some(place) = caller.position.take_if(|place| place.1 == number) {
-            self.next.remove(&place);
+        if let Some(position) = caller.position.take_if(|position| position.1 == ticket) {
+            self.next.remove(&position);
         }
         self.waiting -= 1;
         self.update(id);
@@ -200,7 +200,8 @@ impl<R: AdmissionPolicy> FairQueue<R> {
 
     /// Changes the size of a running request.
     pub(super) fn resize(&mut self, id: CallerId, from: usize, to: usize) {
-        let caller = self.callers.get_mut(&id).expect("its request runs");
+        let caller =
+            self.callers.get_mut(&id).expect("a caller with a running request is registered");
         caller.used = caller.used - from + to;
         self.used = self.used - from + to;
         self.admit();
@@ -209,14 +210,16 @@ impl<R: AdmissionPolicy> FairQueue<R> {
     /// Adds to the cost of a running request, once its actual work is known.
     pub(super) fn charge(&mut self, id: CallerId, cost: usize) {
         let callers = self.callers.len() as u64;
-        let caller = self.callers.get_mut(&id).expect("its request runs");
+        let caller =
+            self.callers.get_mut(&id).expect("a caller with a running request is registered");
         caller.virtual_finish = caller.virtual_finish.max(self.virtual_time) + cost as u64;
         self.virtual_time += cost as u64 / callers;
     }
 
     /// Ends a running request.
     pub(super) fn release(&mut self, id: CallerId, size: usize) {
-        let caller = self.callers.get_mut(&id).expect("its request runs");
+        let caller =
+            self.callers.get_mut(&id).expect("a caller with a running request is registered");
         caller.running -= 1;
         caller.used -= size;
         self.used -= size;
@@ -226,12 +229,13 @@ impl<R: AdmissionPolicy> FairQueue<R> {
 
     /// Admits requests for as long as the policy allows.
     pub(super) fn admit(&mut self) {
-        while let Some(place @ (tag, _, id)) = self.choose() {
-            self.next.remove(&place);
+        while let Some(position @ (tag, _, id)) = self.choose() {
+            self.next.remove(&position);
             let callers = self.next.len() as u64 + 1;
-            let caller = self.callers.get_mut(&id).expect("its request waits");
+            let caller =
+                self.callers.get_mut(&id).expect("a caller with a waiting request is registered");
             let request = &mut caller.requests[caller.admitted];
-            let Demand { size, cost, .. } = request.claim;
+            let Demand { size, cost, .. } = request.demand;
             request.admission = Some(Admission { size, was_idle: self.used == 0 });
             if let Some(waker) = request.waker.take() {
                 waker.wake();
@@ -248,11 +252,11 @@ impl<R: AdmissionPolicy> FairQueue<R> {
     }
 
     fn choose(&mut self) -> Option<Position> {
-        for place in &self.next {
-            let caller = &self.callers[&place.2];
+        for position in &self.next {
+            let caller = &self.callers[&position.2];
             let used = Usage { total: self.used, by_caller: caller.used };
-            match self.policy.decide(caller.requests[caller.admitted].claim, used) {
-                AdmissionDecision::Admit => return Some(*place),
+            match self.policy.decide(caller.requests[caller.admitted].demand, used) {
+                AdmissionDecision::Admit => return Some(*position),
                 AdmissionDecision::Skip => {}
                 AdmissionDecision::Stop => break,
             }
@@ -263,21 +267,22 @@ impl<R: AdmissionPolicy> FairQueue<R> {
     /// Computes the virtual finish time of the caller's first waiting request, if it has none yet. Removes the caller
     /// if it has no requests left.
     fn update(&mut self, id: CallerId) {
-        let caller = self.callers.get_mut(&id).expect("it had a request");
+        let caller = self.callers.get_mut(&id).expect("the caller is still registered");
         match caller.requests.get(caller.admitted) {
             Some(request) if caller.position.is_none() => {
-                let tag = caller.virtual_finish.max(self.virtual_time) + request.claim.cost as u64;
-                self.next.insert(*caller.position.insert((tag, request.number, id)));
+                let tag = caller.virtual_finish.max(self.virtual_time) + request.demand.cost as u64;
+                self.next.insert(*caller.position.insert((tag, request.ticket, id)));
             }
             None if caller.admitted + caller.running == 0 => drop(self.callers.remove(&id)),
             _ => {}
         }
     }
 
-    fn find(&mut self, id: CallerId, number: u64) -> (&mut Caller, usize) {
-        let caller = self.callers.get_mut(&id).expect("its request is queued");
-        let at = caller.requests.binary_search_by_key(&number, |request| request.number);
-        (caller, at.expect("the request is queued"))
+    fn find(&mut self, id: CallerId, ticket: u64) -> (&mut Caller, usize) {
+        let caller =
+            self.callers.get_mut(&id).expect("a caller with a queued request is registered");
+        let index = caller.requests.binary_search_by_key(&ticket, |request| request.ticket);
+        (caller, index.expect("the request is queued"))
     }
 }
 
@@ -297,26 +302,26 @@ mod tests {
     use super::*;
 
     /// A policy that admits this many requests at a time.
-    struct AtOnce(usize);
+    struct ConcurrencyLimit(usize);
 
-    impl AdmissionPolicy for AtOnce {
+    impl AdmissionPolicy for ConcurrencyLimit {
         fn decide(&mut self, _: Demand, used: Usage) -> AdmissionDecision {
             if used.total < self.0 { AdmissionDecision::Admit } else { AdmissionDecision::Stop }
         }
     }
 
     /// A queue that runs one request at a time, with the caller ID and number of each queued request.
-    struct Line(FairQueue<AtOnce>, Vec<(u64, u64)>);
+    struct TestQueue(FairQueue<ConcurrencyLimit>, Vec<(u64, u64)>);
 
-    impl Line {
+    impl TestQueue {
         fn new() -> Self {
-            Self(FairQueue::new(AtOnce(0)), Vec::new())
+            Self(FairQueue::new(ConcurrencyLimit(0)), Vec::new())
         }
 
         fn push(&mut self, caller: u64, cost: usize, count: usize) {
             for _ in 0..count {
-                let claim = Demand { size: 1, ..Demand::from_bytes(cost) };
-                self.1.push((caller, self.0.push(CallerId::Connection(caller), claim)));
+                let demand = Demand { size: 1, ..Demand::from_bytes(cost) };
+                self.1.push((caller, self.0.push(CallerId::Connection(caller), demand)));
             }
         }
 
@@ -325,11 +330,11 @@ mod tests {
             self.0.policy.0 = 1;
             self.0.admit();
             self.0.policy.0 = 0;
-            let runs = |(caller, number): &(u64, u64)| {
-                self.0.poll(CallerId::Connection(*caller), *number, Waker::noop()).is_some()
+            let is_admitted = |(caller, ticket): &(u64, u64)| {
+                self.0.poll(CallerId::Connection(*caller), *ticket, Waker::noop()).is_some()
             };
-            let at = self.1.iter().position(runs).expect("a request is admitted");
-            let (caller, _) = self.1.remove(at);
+            let index = self.1.iter().position(is_admitted).expect("a request is admitted");
+            let (caller, _) = self.1.remove(index);
             self.0.release(CallerId::Connection(caller), 1);
             caller
         }
@@ -337,13 +342,13 @@ mod tests {
 
     #[test]
     fn quiet_caller_is_not_starved_by_busy_callers() {
-        for (callers, each) in [(2, 100), (200, 1)] {
-            let mut line = Line::new();
-            (1..=callers).for_each(|caller| line.push(caller, 1 << 20, each));
+        for (callers, requests_each) in [(2, 100), (200, 1)] {
+            let mut queue = TestQueue::new();
+            (1..=callers).for_each(|caller| queue.push(caller, 1 << 20, requests_each));
             for _ in 0..20 {
-                assert_ne!(line.serve(), 0);
-                line.push(0, 100, 1);
-                let served = [line.serve(), line.serve(), line.serve()];
+                assert_ne!(queue.serve(), 0);
+                queue.push(0, 100, 1);
+                let served = [queue.serve(), queue.serve(), queue.serve()];
                 assert!(served.contains(&0), "{served:?}");
             }
         }
@@ -351,27 +356,27 @@ mod tests {
 
     #[test]
     fn busy_callers_are_scheduled_by_cost_rather_than_request_count() {
-        let mut line = Line::new();
-        line.push(1, 1000, 100);
-        line.push(2, 100, 1000);
-        let expensive = (0..110).filter(|_| line.serve() == 1).count();
+        let mut queue = TestQueue::new();
+        queue.push(1, 1000, 100);
+        queue.push(2, 100, 1000);
+        let expensive = (0..110).filter(|_| queue.serve() == 1).count();
         assert!((9..=11).contains(&expensive), "{expensive}");
     }
 
     #[test]
     fn expensive_request_is_not_starved_by_short_lived_callers() {
-        let mut line = Line::new();
-        line.push(0, 1000, 1);
-        let before = (1..100).take_while(|caller| {
-            line.push(*caller, 100, 1);
-            line.serve() != 0
+        let mut queue = TestQueue::new();
+        queue.push(0, 1000, 1);
+        let overtakers = (1..100).take_while(|caller| {
+            queue.push(*caller, 100, 1);
+            queue.serve() != 0
         });
-        assert!((5..=20).contains(&before.count()));
+        assert!((5..=20).contains(&overtakers.count()));
     }
 
     #[test]
     fn requests_of_a_caller_start_in_order_regardless_of_poll_order() {
-        let mut queue = FairQueue::new(AtOnce(0));
+        let mut queue = FairQueue::new(ConcurrencyLimit(0));
         let id = CallerId::User(1);
         let [first, second, third] = [1; 3].map(|size| queue.push(id, Demand::from_bytes(size)));
         queue.policy.0 = 10;
@@ -385,11 +390,11 @@ mod tests {
 
     #[test]
     fn cancelled_requests_leave_no_state() {
-        let mut queue = FairQueue::new(AtOnce(1));
+        let mut queue = FairQueue::new(ConcurrencyLimit(1));
         let id = CallerId::User(1);
         let [admitted, next, last] = [1; 3].map(|size| queue.push(id, Demand::from_bytes(size)));
-        for number in [next, admitted, last] {
-            queue.cancel(id, number);
+        for ticket in [next, admitted, last] {
+            queue.cancel(id, ticket);
         }
         assert!(queue.callers.is_empty() && queue.next.is_empty());
         assert_eq!((queue.used, queue.waiting), (0, 0));

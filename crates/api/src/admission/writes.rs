@@ -93,14 +93,14 @@ impl Window {
         self.was_full && Instant::now() >= self.next_measurement
     }
 
-    /// Records the completion of a write. `was_first` is true if the window was empty when the write was admitted.
-    fn record_outcome(&mut self, cost: usize, was_first: bool, began: Instant) {
+    /// Records the completion of a write. `was_idle` is true if the window was empty when the write was admitted.
+    fn record_outcome(&mut self, cost: usize, was_idle: bool, began: Instant) {
         self.last_outcome = Instant::now();
         self.busy_since = None;
         let took = self.last_outcome - began;
         // If the window filled up, the first write was batched with later writes, so its duration does not reflect the
         // latency without load.
-        if was_first && (!self.was_full || self.is_measurement_due()) {
+        if was_idle && (!self.was_full || self.is_measurement_due()) {
             self.was_full = false;
             self.next_measurement =
                 self.last_outcome + (took * MEASURE_INTERVAL_FACTOR).max(MEASURE_INTERVAL_MIN);
@@ -113,22 +113,22 @@ impl Window {
 }
 
 impl AdmissionPolicy for Window {
-    fn decide(&mut self, claim: Demand, used: Usage) -> AdmissionDecision {
+    fn decide(&mut self, demand: Demand, used: Usage) -> AdmissionDecision {
         if used.total == 0 {
             self.busy_since.get_or_insert_with(Instant::now);
         }
         self.was_full |= used.total >= self.size();
         if used.total >= self.size() || used.total > 0 && self.is_measurement_due() {
             AdmissionDecision::Stop
-        } else if claim.adds_data && (self.flusher_is_behind)() {
+        } else if demand.adds_data && (self.flusher_is_behind)() {
             AdmissionDecision::Skip
         } else {
             AdmissionDecision::Admit
         }
     }
 
-    fn is_exempt(&self, claim: Demand, running: usize) -> bool {
-        claim.cost <= EXEMPT_COST_MAX && running < EXEMPT_WRITES_MAX
+    fn is_exempt(&self, demand: Demand, running: usize) -> bool {
+        demand.cost <= EXEMPT_COST_MAX && running < EXEMPT_WRITES_MAX
     }
 }
 
@@ -141,9 +141,9 @@ pub(crate) struct ProposalQueue {
 
 impl ProposalQueue {
     pub(crate) fn new(member: Arc<MemberState>) -> Self {
-        let watched = Arc::clone(&member);
+        let task_member = Arc::clone(&member);
         let semaphore = FairSemaphore::new(Window::new(member.raft.budgets, move || {
-            watched.backlog.flusher_is_behind()
+            task_member.backlog.flusher_is_behind()
         }));
         Self { member, semaphore }
     }
@@ -155,7 +155,7 @@ impl ProposalQueue {
     /// Returns the errors of `Proposals::submit`, or [`Error::TooManyRequests`].
     pub(crate) async fn execute(
         &self,
-        mut origin: CallContext,
+        mut context: CallContext,
         credentials: impl HasCredentials,
         kind: RequestKind,
         body: &[u8],
@@ -164,44 +164,48 @@ impl ProposalQueue {
         let cost = (ENTRY_COST + body.len()).saturating_add(work).min(u32::MAX as usize);
         let adds_data =
             matches!(kind, RequestKind::Put | RequestKind::Txn | RequestKind::LeaseGrant);
-        let claim = Demand { adds_data, ..Demand::from_bytes(cost) };
-        let permit = match self.semaphore.try_acquire(origin.caller, claim) {
+        let demand = Demand { adds_data, ..Demand::from_bytes(cost) };
+        let permit = match self.semaphore.try_acquire(context.caller, demand) {
             Some(permit) => permit,
             // Boxed to keep the write's future small.
-            None => Box::pin(self.wait(&mut origin, claim)).await?,
+            None => Box::pin(self.wait(&mut context, demand)).await?,
         };
-        let mut proposed = ProposalGuard { member: &self.member, permit: Some(permit) };
+        let mut guard = ProposalGuard { member: &self.member, permit: Some(permit) };
         let began = Instant::now();
-        let outcome = if origin.waits_since.is_none() {
+        let outcome = if context.waits_since.is_none() {
             self.member.proposals.submit(credentials, kind, body).await
         } else {
             let proposing = Box::pin(self.member.proposals.submit(credentials, kind, body));
-            Box::pin(self.with_deadline(&mut origin, proposing)).await.flatten()
+            Box::pin(self.with_deadline(&mut context, proposing)).await.flatten()
         };
         let is_refused = matches!(
             outcome,
             Err(Error::InvalidAuthToken | Error::RequestTooLarge | Error::Stopped)
         );
         if let (Some(permit), Ok(_)) =
-            (proposed.permit.take_if(|_| outcome.is_ok() || is_refused), &outcome)
+            (guard.permit.take_if(|_| outcome.is_ok() || is_refused), &outcome)
         {
             self.semaphore.0.lock().policy.record_outcome(cost, permit.admission.was_idle, began);
         }
         outcome
     }
 
-    async fn wait(&self, origin: &mut CallContext, claim: Demand) -> Result<Permit<Window>, Error> {
+    async fn wait(
+        &self,
+        context: &mut CallContext,
+        demand: Demand,
+    ) -> Result<Permit<Window>, Error> {
         if self
             .semaphore
-            .has_too_many_waiters(origin.caller, self.member.raft.budgets.requests / WAITING_BYTES)
+            .has_too_many_waiters(context.caller, self.member.raft.budgets.requests / WAITING_BYTES)
         {
             return Err(Error::TooManyRequests);
         }
-        let queued = self.semaphore.acquire(origin.caller, claim);
+        let queued = self.semaphore.acquire(context.caller, demand);
         if !std::mem::replace(&mut self.semaphore.0.lock().policy.checks_flusher, true) {
             tokio::task::spawn_local(check_flusher(self.semaphore.clone()));
         }
-        self.with_deadline(origin, queued).await
+        self.with_deadline(context, queued).await
     }
 
     /// See [`FairSemaphore::load`].
@@ -209,24 +213,25 @@ impl ProposalQueue {
         self.semaphore.load()
     }
 
-    /// Waits for `event` on behalf of a write. Fails once [`Self::deadline`] reports that the write has timed out.
+    /// Waits for `future` on behalf of a write. Fails once [`Self::deadline`] reports that the write has timed out.
     pub(crate) async fn with_deadline<T>(
         &self,
-        origin: &mut CallContext,
-        event: impl Future<Output = T>,
+        context: &mut CallContext,
+        future: impl Future<Output = T>,
     ) -> Result<T, Error> {
-        let mut event = pin!(event);
+        let mut future = pin!(future);
         loop {
-            if let Ok(event) = with_deadline(Some(self.deadline(origin)?), event.as_mut()).await {
-                return Ok(event);
+            if let Ok(output) = with_deadline(Some(self.deadline(context)?), future.as_mut()).await
+            {
+                return Ok(output);
             }
         }
     }
 
     /// Waits until this member has applied all committed writes. Earlier waits count towards the timeout, unless other
     /// writes have succeeded since.
-    pub(crate) async fn catch_up(&self, origin: &mut CallContext) -> Result<(), Error> {
-        let since = origin.begin_waiting();
+    pub(crate) async fn catch_up(&self, context: &mut CallContext) -> Result<(), Error> {
+        let since = context.begin_waiting();
         let progress = since.max(self.semaphore.0.lock().policy.last_outcome);
         let deadline = Some(progress + self.member.config.request_timeout());
         loop {
@@ -242,11 +247,11 @@ impl ProposalQueue {
     ///
     /// # Errors
     /// Fails if the write has waited for the request timeout, and no write has completed in that time.
-    pub(crate) fn deadline(&self, origin: &mut CallContext) -> Result<Instant, Error> {
-        let since = origin.begin_waiting();
+    pub(crate) fn deadline(&self, context: &mut CallContext) -> Result<Instant, Error> {
+        let since = context.begin_waiting();
         let queue = self.semaphore.0.lock();
         let now = Instant::now();
-        let is_idle = queue.used(origin.caller).total == 0;
+        let is_idle = queue.used(context.caller).total == 0;
         let progress = if is_idle { now } else { queue.policy.last_outcome };
         let stuck_since = queue.policy.busy_since.unwrap_or(progress);
         drop(queue);
@@ -265,10 +270,10 @@ impl ProposalQueue {
 }
 
 /// Retries admission periodically while writes are waiting, because the flusher does not notify this queue.
-async fn check_flusher(turns: FairSemaphore<Window>) {
+async fn check_flusher(semaphore: FairSemaphore<Window>) {
     loop {
         tokio::time::sleep(FLUSHER_POLL_INTERVAL).await;
-        let mut queue = turns.0.lock();
+        let mut queue = semaphore.0.lock();
         queue.admit();
         if queue.waiting() == 0 {
             return queue.policy.checks_flusher = false;
@@ -316,40 +321,40 @@ mod tests {
 
     #[test]
     fn large_writes_are_admitted_one_at_a_time_without_blocking_small_ones() {
-        let turns = FairSemaphore::new(Window::new(Budgets::default(), || false));
-        let long = Demand::from_bytes(40 << 20);
-        let first = turns.try_acquire(BUSY, long).expect("the window is empty");
-        assert!(turns.try_acquire(QUIET, long).is_none());
-        assert!(turns.try_acquire(QUIET, SMALL).is_some());
+        let semaphore = FairSemaphore::new(Window::new(Budgets::default(), || false));
+        let large = Demand::from_bytes(40 << 20);
+        let first = semaphore.try_acquire(BUSY, large).expect("the window is empty");
+        assert!(semaphore.try_acquire(QUIET, large).is_none());
+        assert!(semaphore.try_acquire(QUIET, SMALL).is_some());
         drop(first);
-        assert!(turns.try_acquire(QUIET, long).is_some());
+        assert!(semaphore.try_acquire(QUIET, large).is_some());
     }
 
     #[test]
     fn lagging_flusher_admits_only_deletes_and_a_few_small_writes() {
-        let turns = FairSemaphore::new(Window::new(Budgets::default(), || true));
-        let passed: Vec<_> = std::iter::from_fn(|| turns.try_acquire(BUSY, SMALL)).collect();
-        assert_eq!(passed.len(), EXEMPT_WRITES_MAX);
-        let _waits = turns.acquire(BUSY, SMALL);
-        let _deletion = turns.acquire(QUIET, Demand::from_bytes(1 << 20));
-        assert_eq!(turns.0.lock().waiting(), 1);
+        let semaphore = FairSemaphore::new(Window::new(Budgets::default(), || true));
+        let admitted: Vec<_> = std::iter::from_fn(|| semaphore.try_acquire(BUSY, SMALL)).collect();
+        assert_eq!(admitted.len(), EXEMPT_WRITES_MAX);
+        let _waiting = semaphore.acquire(BUSY, SMALL);
+        let _deletion = semaphore.acquire(QUIET, Demand::from_bytes(1 << 20));
+        assert_eq!(semaphore.0.lock().waiting(), 1);
     }
 
-    /// Simulates 2,000 concurrent writers of one caller for 20 s. Each write takes `distance` plus 200 µs on a shared
+    /// Simulates 2,000 concurrent writers of one caller for 20 s. Each write takes `latency` plus 200 µs on a shared
     /// processor. Returns the number of writes, and the longest wait for the processor during the last 10 s.
-    fn flood(distance: Duration) -> (u32, Duration) {
+    fn flood(latency: Duration) -> (u32, Duration) {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
+        let runtime = runtime.enable_time().start_paused(true).build().expect("the runtime starts");
         LocalSet::new().block_on(&runtime, async {
-            let turns = FairSemaphore::new(Window::new(Budgets::default(), || false));
+            let semaphore = FairSemaphore::new(Window::new(Budgets::default(), || false));
             let start = Instant::now();
             let state = Rc::new(Cell::new((0, Duration::ZERO, start)));
             for _ in 0..2000 {
-                let turns = turns.clone();
+                let semaphore = semaphore.clone();
                 let state = Rc::clone(&state);
                 tokio::task::spawn_local(async move {
                     loop {
-                        let permit = turns.acquire(BUSY, SMALL).await;
+                        let permit = semaphore.acquire(BUSY, SMALL).await;
                         let began = Instant::now();
                         let (count, mut longest, free_at) = state.get();
                         let done_at = free_at.max(began) + Duration::from_micros(200);
@@ -357,8 +362,8 @@ mod tests {
                             longest = longest.max(done_at - began);
                         }
                         state.set((count + 1, longest, done_at));
-                        tokio::time::sleep_until(done_at + distance).await;
-                        turns.0.lock().policy.record_outcome(
+                        tokio::time::sleep_until(done_at + latency).await;
+                        semaphore.0.lock().policy.record_outcome(
                             SMALL.cost,
                             permit.admission.was_idle,
                             began,

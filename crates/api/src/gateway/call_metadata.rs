@@ -41,38 +41,39 @@ impl CallMetadata {
     /// # Errors
     /// InvalidArgument for an invalid timeout or invalid binary metadata.
     pub(super) fn new(headers: &HeaderMap) -> Result<Self, Status> {
-        let mut head = Self { metadata: HeaderMap::new(), deadline: None, is_expired: false };
+        let mut call = Self { metadata: HeaderMap::new(), deadline: None, is_expired: false };
         if let Some(text) = headers.get(TIMEOUT).filter(|text| !text.is_empty()) {
-            head.set_timeout(text)?;
+            call.set_timeout(text)?;
         }
         for (name, value) in headers {
             if name == AUTHORIZATION {
-                head.metadata.append(AUTHORIZATION, value.clone());
-            } else if let Some(own) = name.as_str().strip_prefix(METADATA) {
-                head.add(name, own, value)?;
+                call.metadata.append(AUTHORIZATION, value.clone());
+            } else if let Some(key) = name.as_str().strip_prefix(METADATA) {
+                call.add(name, key, value)?;
             }
         }
-        Ok(head)
+        Ok(call)
     }
 
-    fn add(&mut self, name: &HeaderName, own: &str, value: &HeaderValue) -> Result<(), Status> {
-        let named = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
-        let shown = |byte: &u8| matches!(byte, b' '..=b'~');
-        let Ok(own) = HeaderName::try_from(own) else { return Ok(()) };
-        if RESERVED.contains(&own.as_str()) || !own.as_str().bytes().all(named) {
+    fn add(&mut self, name: &HeaderName, key: &str, value: &HeaderValue) -> Result<(), Status> {
+        let is_key_byte =
+            |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
+        let is_printable = |byte: &u8| matches!(byte, b' '..=b'~');
+        let Ok(key) = HeaderName::try_from(key) else { return Ok(()) };
+        if RESERVED.contains(&key.as_str()) || !key.as_str().bytes().all(is_key_byte) {
             return Ok(());
         }
-        if own.as_str().ends_with("-bin") {
-            if let Some(place) = find_invalid_base64(value.as_bytes()) {
+        if key.as_str().ends_with("-bin") {
+            if let Some(offset) = find_invalid_base64(value.as_bytes()) {
                 return Err(Status::invalid_argument(format!(
-                    "invalid binary header {}: illegal base64 data at input byte {place}",
+                    "invalid binary header {}: illegal base64 data at input byte {offset}",
                     canonical(name.as_str())
                 )));
             }
-        } else if !value.as_bytes().iter().all(shown) {
+        } else if !value.as_bytes().iter().all(is_printable) {
             return Ok(());
         }
-        self.metadata.append(own, value.clone());
+        self.metadata.append(key, value.clone());
         Ok(())
     }
 
@@ -104,17 +105,18 @@ impl CallMetadata {
     ) -> Result<Request<grpc::GrpcRequestBody>, Status> {
         let mut headers = self.metadata;
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-        let left = self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-        if self.is_expired || left == Some(Duration::ZERO) {
+        let remaining =
+            self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        if self.is_expired || remaining == Some(Duration::ZERO) {
             return Err(grpc::deadline_exceeded());
         }
-        if let Some(left) = left {
-            let text =
-                HeaderValue::from_str(&grpc::format_timeout(left)).expect("digits and a letter");
+        if let Some(remaining) = remaining {
+            let text = HeaderValue::from_str(&grpc::format_timeout(remaining))
+                .expect("a formatted timeout is a valid header value");
             headers.insert(TIMEOUT, text);
         }
         let request = Request::builder().method(Method::POST).uri(format!("/{full_name}"));
-        let mut request = request.body(body).expect("names of methods are paths");
+        let mut request = request.body(body).expect("a method name is a valid URI path");
         *request.headers_mut() = headers;
         Ok(request)
     }
@@ -138,11 +140,11 @@ fn parse_timeout(text: &str) -> Option<(i64, u64)> {
 
 /// Returns a header name in Go's canonical capitalisation.
 fn canonical(name: &str) -> String {
-    let capital = |word: &str| {
+    let capitalize = |word: &str| {
         let (first, rest) = word.split_at(word.len().min(1));
         first.to_ascii_uppercase() + rest
     };
-    name.split('-').map(capital).collect::<Vec<_>>().join("-")
+    name.split('-').map(capitalize).collect::<Vec<_>>().join("-")
 }
 
 #[cfg(test)]
@@ -166,7 +168,7 @@ mod tests {
             ("grpc-metadata-hasleader", "true"),
             ("grpc-metadata-x-bin", "AAE"),
         ]);
-        let metadata = head.expect("a good head").metadata;
+        let metadata = head.expect("the headers are valid").metadata;
         let mut names: Vec<_> = metadata.keys().map(HeaderName::as_str).collect();
         names.sort_unstable();
         assert_eq!(names, ["authorization", "hasleader", "token", "x-bin"]);
@@ -182,18 +184,21 @@ mod tests {
             ("grpc-metadata-a*b", "c"),
             ("grpc-metadata-", "c"),
         ];
-        assert!(head(&fields).expect("passed over").metadata.is_empty());
+        assert!(head(&fields).expect("invalid keys are ignored").metadata.is_empty());
     }
 
     #[test]
     fn grpc_timeout_needs_a_number_and_unit_and_zero_disables_it() {
         for bad in ["5x", "5", "S", "1.5S", "99999999999999999999S"] {
             assert_eq!(
-                head(&[("grpc-timeout", bad)]).expect_err("refused"),
+                head(&[("grpc-timeout", bad)]).expect_err("the timeout is invalid"),
                 format!("invalid grpc-timeout: {bad}")
             );
         }
-        assert_eq!(head(&[("grpc-timeout", "0S")]).expect("none").deadline, None);
+        assert_eq!(
+            head(&[("grpc-timeout", "0S")]).expect("a zero timeout is valid").deadline,
+            None
+        );
         assert!(
             head(&[("grpc-timeout", "+123456789012S")]).is_ok_and(|head| head.deadline.is_some())
         );
@@ -202,9 +207,9 @@ mod tests {
 
     #[test]
     fn binary_metadata_must_be_base64() {
-        let refused = head(&[("grpc-metadata-x-bin", "!")]).expect_err("no base64");
+        let error = head(&[("grpc-metadata-x-bin", "!")]).expect_err("the value is not base64");
         assert_eq!(
-            refused,
+            error,
             "invalid binary header Grpc-Metadata-X-Bin: illegal base64 data at input byte 0"
         );
     }
@@ -222,16 +227,16 @@ mod tests {
         target.seeds(seeds).dictionary(&words).bytes_max(512).run(|input| {
             let mut headers = HeaderMap::new();
             for line in input.split(|byte| *byte == b'\n') {
-                let Some(at) = line.iter().position(|byte| *byte == b':') else { continue };
-                let name = HeaderName::from_bytes(&line[..at]);
-                let value = HeaderValue::from_bytes(line[at + 1..].trim_ascii());
+                let Some(colon) = line.iter().position(|byte| *byte == b':') else { continue };
+                let name = HeaderName::from_bytes(&line[..colon]);
+                let value = HeaderValue::from_bytes(line[colon + 1..].trim_ascii());
                 if let (Ok(name), Ok(value)) = (name, value) {
                     headers.append(name, value);
                 }
             }
-            let nothing = grpc::GrpcRequestBody::Gateway(Box::pin(Nothing));
+            let body = grpc::GrpcRequestBody::Gateway(Box::pin(EmptyBody));
             let request = CallMetadata::new(&headers)
-                .and_then(|head| head.into_request("etcdserverpb.KV/Range", nothing));
+                .and_then(|head| head.into_request("etcdserverpb.KV/Range", body));
             match request {
                 Ok(request) => etched_fuzz::shape(&[1, request.headers().len()]),
                 Err(status) => etched_fuzz::outcome(status.message()),
@@ -239,9 +244,9 @@ mod tests {
         });
     }
 
-    struct Nothing;
+    struct EmptyBody;
 
-    impl grpc::ChunkSource for Nothing {
+    impl grpc::ChunkSource for EmptyBody {
         fn poll_chunk(
             self: std::pin::Pin<&mut Self>,
             _: &mut std::task::Context<'_>,

@@ -39,8 +39,9 @@ pub(super) fn stream_error(status: &Status) -> Vec<u8> {
     let http = http_code(status.code());
     let reason = http.canonical_reason().unwrap_or("Client Closed Request");
     let http = http.as_u16();
-    let older = format!(r#","grpc_code":{grpc},"http_code":{http},"http_status":"{reason}"}}"#);
-    [open_object(status, Escape::Html), older.into_bytes()].concat()
+    let legacy_fields =
+        format!(r#","grpc_code":{grpc},"http_code":{http},"http_status":"{reason}"}}"#);
+    [open_object(status, Escape::Html), legacy_fields.into_bytes()].concat()
 }
 
 /// Encodes the error fields that etcd 3.7 sends, and leaves the JSON object open for more fields.
@@ -60,7 +61,9 @@ pub(super) fn http_code(code: Code) -> StatusCode {
     const CLIENT_CLOSED_REQUEST: u16 = 499;
     match code {
         Code::Ok => StatusCode::OK,
-        Code::Cancelled => StatusCode::from_u16(CLIENT_CLOSED_REQUEST).expect("below 1000"),
+        Code::Cancelled => {
+            StatusCode::from_u16(CLIENT_CLOSED_REQUEST).expect("499 is a valid status code")
+        }
         Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
             StatusCode::BAD_REQUEST
         }
@@ -83,7 +86,7 @@ mod tests {
     #[test]
     fn grpc_status_maps_to_a_json_body_and_http_status() {
         let status = Status::new(Code::OutOfRange, "a \"<b>\"");
-        let text = String::from_utf8(unary_error(&status)).expect("JSON is text");
+        let text = String::from_utf8(unary_error(&status)).expect("JSON is valid UTF-8");
         assert_eq!(text, r#"{"code":11,"message":"a \"<b>\"","error":"a \"<b>\""}"#);
         assert_eq!(response(&status).status(), StatusCode::BAD_REQUEST);
         assert_eq!(http_code(Code::Cancelled).as_u16(), 499);

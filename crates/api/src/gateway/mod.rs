@@ -17,7 +17,7 @@
 //! `http/websocket.rs` converts WebSocket connections on these paths into gateway requests.
 
 mod call_metadata;
-mod departed;
+mod disconnect;
 mod error;
 mod request;
 mod response;
@@ -78,33 +78,41 @@ async fn call(
     full_name: &'static str,
     request: Request<HttpRequestBody>,
 ) -> Result<Response<Body>, Status> {
-    let method = *Schema::get().method(full_name).expect("a test holds the routes to the schema");
-    let head = call_metadata::CallMetadata::new(request.headers())?;
-    let mut origin = connection.origins.anonymous();
+    let method = *Schema::get().method(full_name).expect("every route has a method in the schema");
+    let metadata = call_metadata::CallMetadata::new(request.headers())?;
+    let mut context = connection.origins.anonymous();
     // The request holds its memory permit until the response is ready.
-    let (body, _intake) = if method.client_streams {
+    let (body, _memory) = if method.client_streams {
         (
-            request::read_stream(&frontend, origin, request.into_body(), method.input),
+            request::read_stream(&frontend, context, request.into_body(), method.input),
             RequestMemory::default(),
         )
     } else {
         let is_queued =
             grpc::Method::from_path(&format!("/{full_name}")).is_ok_and(intake::is_queued);
-        request::read_unary(&frontend, &mut origin, request.into_body(), method.input, is_queued)
+        request::read_unary(&frontend, &mut context, request.into_body(), method.input, is_queued)
             .await?
     };
-    let inner = head.into_request(full_name, grpc::GrpcRequestBody::Gateway(body))?;
+    let grpc_request = metadata.into_request(full_name, grpc::GrpcRequestBody::Gateway(body))?;
     // etcd's gateway connects with a separate certificate, whose common name is ignored.
-    let serve = |inner| {
-        v3rpc::serve(Arc::clone(&frontend), connection, None, false, origin.waits_since, inner)
+    let serve = |grpc_request| {
+        v3rpc::serve(
+            Arc::clone(&frontend),
+            connection,
+            None,
+            false,
+            context.waits_since,
+            grpc_request,
+        )
     };
     let response = if routes::is_write(full_name) {
-        let credentials = Credentials::new(grpc::GrpcHeaders::new(&inner).token(), None, true);
-        let response = departed::run_write(&frontend, &credentials, serve(inner)).await;
+        let credentials =
+            Credentials::new(grpc::GrpcHeaders::new(&grpc_request).token(), None, true);
+        let response = disconnect::run_write(&frontend, &credentials, serve(grpc_request)).await;
         let Some(response) = response else { return Ok(cancelled()) };
         response
     } else {
-        serve(inner).await
+        serve(grpc_request).await
     };
     if method.server_streams {
         Ok(response::streaming(response, method.output).await)

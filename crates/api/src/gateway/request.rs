@@ -31,18 +31,18 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// InvalidArgument for an invalid message, ResourceExhausted for one that is too large.
 pub(super) async fn read_unary(
     frontend: &Arc<Frontend>,
-    origin: &mut CallContext,
+    context: &mut CallContext,
     body: HttpRequestBody,
     message: MessageId,
     is_queued: bool,
 ) -> Result<(Pin<Box<dyn ChunkSource>>, RequestMemory), Status> {
-    let mut texts = JsonSplitter::new(frontend, *origin, body, is_queued);
-    let first = std::future::poll_fn(|cx| texts.poll_next(cx)).await;
+    let mut splitter = JsonSplitter::new(frontend, *context, body, is_queued);
+    let first = std::future::poll_fn(|cx| splitter.poll_next(cx)).await;
     let wire = match first.map(|text| Ok(json::decode(message, &text?)?)) {
         None => Vec::new(),
         Some(Ok(wire)) => wire,
         Some(Err(failure)) => {
-            texts.body.drain_in_background();
+            splitter.body.drain_in_background();
             return Err(Failure::into(failure));
         }
     };
@@ -50,32 +50,32 @@ pub(super) async fn read_unary(
     if wire.len() > limit {
         return Err(grpc::too_large(wire.len(), limit));
     }
-    *origin = texts.origin;
-    let mut intake = std::mem::take(&mut texts.intake);
+    *context = splitter.context;
+    let mut memory = std::mem::take(&mut splitter.memory);
     // The request body has not ended yet, so the client can still stall.
-    let arrival = ReceiveProgress { expected: wire.len() + 1, received: wire.len() };
-    std::future::poll_fn(|cx| intake.poll(cx, frontend, origin, is_queued, arrival)).await?;
-    if !texts.body.is_endless() {
+    let progress = ReceiveProgress { expected: wire.len() + 1, received: wire.len() };
+    std::future::poll_fn(|cx| memory.poll(cx, frontend, context, is_queued, progress)).await?;
+    if !splitter.body.is_endless() {
         // A client that never finishes its request body still receives the response, but its connection is closed.
-        let mut drained = pin!(tokio::time::timeout(DRAIN_TIMEOUT, texts.drain()));
+        let mut drained = pin!(tokio::time::timeout(DRAIN_TIMEOUT, splitter.drain()));
         std::future::poll_fn(|cx| {
-            ready!(intake.poll(cx, frontend, origin, is_queued, arrival))?;
+            ready!(memory.poll(cx, frontend, context, is_queued, progress))?;
             drained.as_mut().poll(cx).map(|_| Ok::<_, Status>(()))
         })
         .await?;
     }
-    Ok((Box::pin(Once(Some(grpc::with_prefix(&wire)))), intake))
+    Ok((Box::pin(Once(Some(grpc::with_prefix(&wire)))), memory))
 }
 
 /// Returns a stream of the call's messages. As in etcd, the first invalid message ends the stream.
 pub(super) fn read_stream(
     frontend: &Arc<Frontend>,
-    origin: CallContext,
+    context: CallContext,
     body: HttpRequestBody,
     message: MessageId,
 ) -> Pin<Box<dyn ChunkSource>> {
     Box::pin(MessageStream {
-        texts: Some(JsonSplitter::new(frontend, origin, body, false)),
+        splitter: Some(JsonSplitter::new(frontend, context, body, false)),
         message,
     })
 }
@@ -92,7 +92,7 @@ impl ChunkSource for Once {
 }
 
 struct MessageStream {
-    texts: Option<JsonSplitter>,
+    splitter: Option<JsonSplitter>,
     message: MessageId,
 }
 
@@ -101,9 +101,9 @@ impl ChunkSource for MessageStream {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Bytes, Status>>> {
-        let Some(texts) = &mut self.texts else { return Poll::Ready(None) };
-        let text = ready!(texts.poll_next(cx));
-        texts.intake = RequestMemory::default();
+        let Some(splitter) = &mut self.splitter else { return Poll::Ready(None) };
+        let text = ready!(splitter.poll_next(cx));
+        splitter.memory = RequestMemory::default();
         let wire = match text {
             Some(Ok(text)) => json::decode(self.message, &text).map_err(Failure::from),
             Some(Err(failure)) => Err(failure),
@@ -112,8 +112,8 @@ impl ChunkSource for MessageStream {
         Poll::Ready(match wire {
             Ok(wire) => Some(Ok(grpc::with_prefix(&wire))),
             Err(failure) => {
-                if let Some(texts) = self.texts.take() {
-                    texts.body.drain_in_background();
+                if let Some(splitter) = self.splitter.take() {
+                    splitter.body.drain_in_background();
                 }
                 match failure {
                     Failure::Json(error) => {
@@ -155,7 +155,7 @@ impl From<Failure> for Status {
 struct JsonSplitter {
     body: HttpRequestBody,
     frontend: Arc<Frontend>,
-    origin: CallContext,
+    context: CallContext,
     /// Whether the request may queue for its memory permit.
     is_queued: bool,
     scanner: Scanner,
@@ -163,25 +163,25 @@ struct JsonSplitter {
     chunk: Bytes,
     /// The start of an incomplete value, collected from earlier chunks.
     buffer: BytesMut,
-    intake: RequestMemory,
+    memory: RequestMemory,
 }
 
 impl JsonSplitter {
     fn new(
         frontend: &Arc<Frontend>,
-        origin: CallContext,
+        context: CallContext,
         body: HttpRequestBody,
         is_queued: bool,
     ) -> Self {
         Self {
             body,
             frontend: Arc::clone(frontend),
-            origin,
+            context,
             is_queued,
             scanner: Scanner::default(),
             chunk: Bytes::new(),
             buffer: BytesMut::new(),
-            intake: RequestMemory::default(),
+            memory: RequestMemory::default(),
         }
     }
 
@@ -193,21 +193,29 @@ impl JsonSplitter {
                 Ok(None) => {}
                 Err(failure) => return Poll::Ready(Some(Err(failure))),
             }
-            let arrival = self.arrival();
-            ready!(self.intake.poll(cx, &self.frontend, &mut self.origin, self.is_queued, arrival))
-                .map_err(Failure::Fatal)?;
+            let progress = self.progress();
+            ready!(self.memory.poll(
+                cx,
+                &self.frontend,
+                &mut self.context,
+                self.is_queued,
+                progress
+            ))
+            .map_err(Failure::Fatal)?;
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => self.chunk = frame.into_data().unwrap_or_default(),
                 Some(Err(_)) => {
                     // A half-close in the middle of a JSON value is treated as a disconnect. After a complete body, a
                     // half-close would not cancel the call.
-                    let gone = Status::cancelled("context canceled");
-                    return Poll::Ready(Some(Err(Failure::Fatal(gone))));
+                    let cancelled = Status::cancelled("context canceled");
+                    return Poll::Ready(Some(Err(Failure::Fatal(cancelled))));
                 }
                 None => {
-                    let ended =
-                        self.scanner.finish().map(|whole| whole.then(|| self.split_value(0)));
-                    return Poll::Ready(ended.map_err(Failure::from).transpose());
+                    let last_value = self
+                        .scanner
+                        .finish()
+                        .map(|has_value| has_value.then(|| self.split_value(0)));
+                    return Poll::Ready(last_value.map_err(Failure::from).transpose());
                 }
             }
         }
@@ -215,7 +223,7 @@ impl JsonSplitter {
 
     /// Reports how much of the current value has arrived. A large value of unknown length is assumed to have the
     /// maximum message size.
-    fn arrival(&self) -> ReceiveProgress {
+    fn progress(&self) -> ReceiveProgress {
         let received = self.buffer.len();
         let limit = self.frontend.config.message_limit();
         let expected = match self.body.size_hint().exact() {
@@ -234,9 +242,9 @@ impl JsonSplitter {
         let chunk = std::mem::take(&mut self.chunk);
         if self.scanner.has_started() {
             let length = self.buffer.len() + chunk.len();
-            let most = self.frontend.config.message_limit().saturating_mul(JSON_SIZE_FACTOR);
-            if length > most {
-                return Err(Failure::Fatal(grpc::too_large(length, most)));
+            let max_length = self.frontend.config.message_limit().saturating_mul(JSON_SIZE_FACTOR);
+            if length > max_length {
+                return Err(Failure::Fatal(grpc::too_large(length, max_length)));
             }
             self.buffer.extend_from_slice(&chunk);
         }

@@ -26,22 +26,22 @@ pub(super) async fn unary(
     let first = std::future::poll_fn(|cx| messages.poll_data(cx)).await?;
     let mut first = first.ok_or_else(|| Status::internal("etched: an answer without a message"))?;
     let prefix = Prefix::parse(&first).ok_or_else(|| malformed(Malformed))?;
-    let left = prefix.length.checked_sub(first.len() - PREFIX_LEN);
-    let left = left.ok_or_else(|| malformed(Malformed))?;
+    let remaining = prefix.length.checked_sub(first.len() - PREFIX_LEN);
+    let remaining = remaining.ok_or_else(|| malformed(Malformed))?;
     first.advance(PREFIX_LEN);
     let mut encoder = Encoder::new(message, Escape::Plain);
     let mut out = Vec::new();
     encoder.push(&first, &mut out).map_err(malformed)?;
-    let body = if left == 0 {
+    let body = if remaining == 0 {
         encoder.finish(&mut out).map_err(malformed)?;
         Body::text(out)
     } else {
-        let begun = Some(Bytes::from(out));
+        let first_chunk = Some(Bytes::from(out));
         Body::Chunks(Box::pin(ChunkedJson {
             messages,
-            first_chunk: begun,
+            first_chunk,
             encoder: Some(encoder),
-            left,
+            remaining,
         }))
     };
     Ok(ok_response(body))
@@ -49,7 +49,7 @@ pub(super) async fn unary(
 
 /// Converts the response of a streaming method. Waits until the first line is ready or the stream ends.
 pub(super) async fn streaming(response: Response<Body>, message: MessageId) -> Response<Body> {
-    let mut lines = Lines { messages: Messages::new(response), rest: BytesMut::new(), message };
+    let mut lines = Lines { messages: Messages::new(response), buffer: BytesMut::new(), message };
     match std::future::poll_fn(|cx| lines.poll_line(cx)).await {
         Ok(Some(first)) => ok_response(Body::Chunks(Box::pin(PrefixedLines {
             first: Some(first),
@@ -102,8 +102,8 @@ struct Messages {
 
 impl Messages {
     fn new(response: Response<Body>) -> Self {
-        let early = Status::from_header_map(response.headers());
-        Self { body: response.into_body(), header_status: early }
+        let header_status = Status::from_header_map(response.headers());
+        Self { body: response.into_body(), header_status }
     }
 
     /// Returns the next bytes, or None once the call has succeeded.
@@ -136,7 +136,7 @@ struct ChunkedJson {
     /// The JSON encoder, or `None` after the last chunk has been produced.
     encoder: Option<Encoder>,
     /// Number of message bytes that have not arrived yet.
-    left: usize,
+    remaining: usize,
 }
 
 impl ChunkSource for ChunkedJson {
@@ -144,8 +144,8 @@ impl ChunkSource for ChunkedJson {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Bytes, Status>>> {
-        if let Some(begun) = self.first_chunk.take() {
-            return Poll::Ready(Some(Ok(begun)));
+        if let Some(first_chunk) = self.first_chunk.take() {
+            return Poll::Ready(Some(Ok(first_chunk)));
         }
         let Some(mut encoder) = self.encoder.take() else { return Poll::Ready(None) };
         let Poll::Ready(data) = self.messages.poll_data(cx) else {
@@ -153,14 +153,14 @@ impl ChunkSource for ChunkedJson {
             return Poll::Pending;
         };
         let data = match data {
-            Ok(Some(data)) if data.len() <= self.left => data,
+            Ok(Some(data)) if data.len() <= self.remaining => data,
             Ok(_) => return Poll::Ready(Some(Err(malformed(Malformed)))),
             Err(status) => return Poll::Ready(Some(Err(status))),
         };
         let mut out = Vec::new();
         let pushed = encoder.push(&data, &mut out);
-        self.left -= data.len();
-        let done = match (pushed, self.left) {
+        self.remaining -= data.len();
+        let done = match (pushed, self.remaining) {
             (Ok(()), 0) => encoder.finish(&mut out),
             (Ok(()), _) => {
                 self.encoder = Some(encoder);
@@ -176,7 +176,7 @@ impl ChunkSource for ChunkedJson {
 struct Lines {
     messages: Messages,
     /// The start of a message that has not arrived completely.
-    rest: BytesMut,
+    buffer: BytesMut,
     message: MessageId,
 }
 
@@ -185,13 +185,13 @@ impl Lines {
     /// some clients treat each chunk as a message.
     fn poll_line(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         loop {
-            if let Some(message) = split_message(&mut self.rest) {
+            if let Some(message) = split_message(&mut self.buffer) {
                 return Poll::Ready(self.line(&message).map(Some).map_err(malformed));
             }
             let Some(data) = ready!(self.messages.poll_data(cx))? else {
                 return Poll::Ready(Ok(None));
             };
-            self.rest.extend_from_slice(&data);
+            self.buffer.extend_from_slice(&data);
         }
     }
 
@@ -222,7 +222,7 @@ impl ChunkSource for PrefixedLines {
         }
         let Some(lines) = &mut self.lines else { return Poll::Ready(None) };
         Poll::Ready(match ready!(lines.poll_line(cx)) {
-            Ok(Some(more)) => Some(Ok(more)),
+            Ok(Some(line)) => Some(Ok(line)),
             Ok(None) => None,
             Err(status) => {
                 self.lines = None;
@@ -246,37 +246,40 @@ mod tests {
     type Chunk = Result<Bytes, Status>;
 
     /// A response body that yields the given chunks.
-    struct Given(VecDeque<Chunk>);
+    struct FixedChunks(VecDeque<Chunk>);
 
-    impl ChunkSource for Given {
+    impl ChunkSource for FixedChunks {
         fn poll_chunk(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Chunk>> {
             Poll::Ready(self.0.pop_front())
         }
     }
 
     fn grpc_response(chunks: impl IntoIterator<Item = Chunk>) -> Response<Body> {
-        grpc::stream(Given(chunks.into_iter().collect()), grpc::Encoding::Identity, None)
+        grpc::stream(FixedChunks(chunks.into_iter().collect()), grpc::Encoding::Identity, None)
     }
 
     fn id(name: &str) -> MessageId {
-        Schema::get().find(name).expect("a message of etcd")
+        Schema::get().find(name).expect("the schema has this message")
     }
 
     fn run<T>(work: impl Future<Output = T>) -> T {
-        tokio::runtime::Builder::new_current_thread().build().expect("a runtime").block_on(work)
+        tokio::runtime::Builder::new_current_thread()
+            .build()
+            .expect("the runtime starts")
+            .block_on(work)
     }
 
     /// The whole body, or the part that came before an error.
     async fn text(mut body: Body) -> Result<String, String> {
-        let mut all = Vec::new();
+        let mut bytes = Vec::new();
         while let Some(frame) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await
         {
             match frame.map(http_body::Frame::into_data) {
-                Ok(Ok(data)) => all.extend_from_slice(&data),
-                _ => return Err(String::from_utf8(all).expect("JSON is text")),
+                Ok(Ok(data)) => bytes.extend_from_slice(&data),
+                _ => return Err(String::from_utf8(bytes).expect("JSON is valid UTF-8")),
             }
         }
-        Ok(String::from_utf8(all).expect("JSON is text"))
+        Ok(String::from_utf8(bytes).expect("JSON is valid UTF-8"))
     }
 
     fn put(revision: i64) -> Bytes {
@@ -299,7 +302,7 @@ mod tests {
             |revision| format!("{{\"result\":{{\"header\":{{\"revision\":\"{revision}\"}}}}}}\n");
         for size in [1, 4, 7, wire.len()] {
             let chunks = wire.chunks(size).map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
-            let found = run(async {
+            let body = run(async {
                 text(
                     streaming(grpc_response(chunks), id("etcdserverpb.PutResponse"))
                         .await
@@ -307,23 +310,23 @@ mod tests {
                 )
                 .await
             });
-            assert_eq!(found, Ok([line(1), line(2), line(3)].concat()), "pieces of {size}");
+            assert_eq!(body, Ok([line(1), line(2), line(3)].concat()), "chunks of {size} bytes");
         }
     }
 
     #[test]
     fn stream_error_is_sent_as_a_final_json_line() {
-        let gone = || Err(Status::unavailable("<gone>"));
+        let unavailable = || Err(Status::unavailable("<gone>"));
         let message = id("etcdserverpb.PutResponse");
         let error = concat!(
             r#"{"error":{"code":14,"message":"\u003cgone\u003e","#,
             r#""grpc_code":14,"http_code":503,"http_status":"Service Unavailable"}}"#,
             "\n"
         );
-        let before = run(streaming(grpc_response([gone()]), message));
+        let before = run(streaming(grpc_response([unavailable()]), message));
         assert_eq!(before.status(), StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(run(text(before.into_body())), Ok(error.to_owned()));
-        let after = run(streaming(grpc_response([Ok(put(1)), gone()]), message));
+        let after = run(streaming(grpc_response([Ok(put(1)), unavailable()]), message));
         assert_eq!(after.status(), StatusCode::OK);
         assert!(run(text(after.into_body())).is_ok_and(|text| text.ends_with(error)));
         let empty = run(streaming(grpc_response([]), message));
@@ -337,22 +340,29 @@ mod tests {
         let message = id("etcdserverpb.RangeResponse");
         for size in [10, 100, 999, wire.len()] {
             let chunks = wire.chunks(size).map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
-            let response = run(unary(grpc_response(chunks), message)).expect("an answer");
-            assert_eq!(run(text(response.into_body())).as_ref(), Ok(&json), "pieces of {size}");
+            let response =
+                run(unary(grpc_response(chunks), message)).expect("the call has a response");
+            assert_eq!(
+                run(text(response.into_body())).as_ref(),
+                Ok(&json),
+                "chunks of {size} bytes"
+            );
         }
         let half = || Ok(wire.slice(..700));
         let failed = Err(Status::out_of_range("compacted"));
         for end in [vec![half(), failed], vec![half()], vec![half(), Ok(wire.clone())]] {
-            let response = run(unary(grpc_response(end), message)).expect("a beginning");
-            let cut = run(text(response.into_body())).expect_err("no whole answer");
-            assert!(json.starts_with(&cut) && cut.len() > 300, "{cut}");
+            let response =
+                run(unary(grpc_response(end), message)).expect("the first chunk is valid");
+            let truncated = run(text(response.into_body())).expect_err("the body is truncated");
+            assert!(json.starts_with(&truncated) && truncated.len() > 300, "{truncated}");
         }
     }
 
     #[test]
     fn unary_grpc_error_is_returned_as_a_status() {
         let failed = grpc::error(&Status::not_found("100% gone"));
-        let status = run(unary(failed, id("etcdserverpb.PutResponse"))).err().expect("a status");
+        let status =
+            run(unary(failed, id("etcdserverpb.PutResponse"))).err().expect("the call fails");
         assert_eq!((status.code(), status.message()), (tonic::Code::NotFound, "100% gone"));
     }
 }

@@ -10,8 +10,8 @@ pub(super) fn unescape<B>(request: &mut Request<B>) -> bool {
     if !path.contains('%') {
         return true;
     }
-    let Some(plain) = unescaped(path) else { return false };
-    replace(request, &plain);
+    let Some(decoded) = unescaped(path) else { return false };
+    replace(request, &decoded);
     true
 }
 
@@ -20,28 +20,28 @@ pub(super) fn replace<B>(request: &mut Request<B>, path: &str) {
     let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
     let mut parts = std::mem::take(request.uri_mut()).into_parts();
     let path = PathAndQuery::try_from(format!("{path}{query}"));
-    parts.path_and_query = Some(path.expect("made of the parts of another one"));
-    *request.uri_mut() = Uri::from_parts(parts).expect("only its path has changed");
+    parts.path_and_query = Some(path.expect("the path and query come from a valid URI"));
+    *request.uri_mut() = Uri::from_parts(parts).expect("the URI stays valid with a new path");
 }
 
 fn unescaped(path: &str) -> Option<String> {
-    let mut plain = String::with_capacity(path.len());
+    let mut decoded = String::with_capacity(path.len());
     let mut rest = path;
     while let Some((before, after)) = rest.split_once('%') {
-        plain.push_str(before);
+        decoded.push_str(before);
         let digits = after.get(..2)?;
         let all_digits = digits.bytes().all(|digit| digit.is_ascii_hexdigit());
         let byte = u8::from_str_radix(digits, 16).ok().filter(|_| all_digits)?;
         if byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_') {
-            plain.push(char::from(byte));
+            decoded.push(char::from(byte));
         } else {
-            plain.push('%');
-            plain.push_str(digits);
+            decoded.push('%');
+            decoded.push_str(digits);
         }
         rest = &after[2..];
     }
-    plain.push_str(rest);
-    Some(plain)
+    decoded.push_str(rest);
+    Some(decoded)
 }
 
 /// The path without empty segments, `.` and `..`. None if it is clean already.
@@ -93,8 +93,10 @@ mod tests {
         for malformed in ["/%zz", "/%4", "/%", "/%+1"] {
             assert_eq!(unescaped(malformed), None, "{malformed}");
         }
-        let mut request =
-            Request::builder().uri("http://a:1/%76%33/x?%zz").body(()).expect("a request");
+        let mut request = Request::builder()
+            .uri("http://a:1/%76%33/x?%zz")
+            .body(())
+            .expect("the request is valid");
         assert!(unescape(&mut request));
         assert_eq!(request.uri().to_string(), "http://a:1/v3/x?%zz");
     }

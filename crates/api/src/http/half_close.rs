@@ -29,7 +29,7 @@ pub struct HalfCloseState(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     /// The number of the latest request.
-    number: u64,
+    request_number: u64,
     is_responding: bool,
     /// Whether the whole request has been read.
     is_request_complete: bool,
@@ -46,18 +46,18 @@ impl HalfCloseState {
     /// Registers a new request. Must be called before hyper reads any further.
     pub fn begin(&self) -> PendingResponse {
         let mut state = self.0.lock();
-        state.number += 1;
+        state.request_number += 1;
         state.is_responding = true;
         state.is_request_complete = false;
         state.half_close_timeout = Duration::MAX;
-        PendingResponse { half_close: self.clone(), number: state.number }
+        PendingResponse { half_close: self.clone(), request_number: state.request_number }
     }
 }
 
 /// A request whose response is not sent yet.
 pub struct PendingResponse {
     half_close: HalfCloseState,
-    number: u64,
+    request_number: u64,
 }
 
 impl PendingResponse {
@@ -87,7 +87,7 @@ impl PendingResponse {
 
     /// Returns the handle with which the body reports that the whole request has arrived.
     pub fn body_completion(&self) -> BodyCompletion {
-        BodyCompletion { half_close: self.half_close.clone(), number: self.number }
+        BodyCompletion { half_close: self.half_close.clone(), request_number: self.request_number }
     }
 
     /// Whether all of the request has been read.
@@ -98,10 +98,8 @@ impl PendingResponse {
     /// Wraps the response body, so that the response counts as pending until its last chunk has been sent.
     pub(crate) fn until_sent(self, body: Body) -> Body {
         match body {
-            Body::Chunks(source) => {
-                Body::Chunks(Box::pin(GuardedBody { source, _answering: self }))
-            }
-            at_once => at_once,
+            Body::Chunks(source) => Body::Chunks(Box::pin(GuardedBody { source, _pending: self })),
+            complete => complete,
         }
     }
 }
@@ -120,19 +118,19 @@ impl Drop for PendingResponse {
 #[derive(Debug)]
 pub struct BodyCompletion {
     half_close: HalfCloseState,
-    number: u64,
+    request_number: u64,
 }
 
 impl BodyCompletion {
     pub fn complete(&self) {
         let mut state = self.half_close.0.lock();
-        state.is_request_complete |= state.number == self.number;
+        state.is_request_complete |= state.request_number == self.request_number;
     }
 }
 
 struct GuardedBody {
     source: Pin<Box<dyn ChunkSource>>,
-    _answering: PendingResponse,
+    _pending: PendingResponse,
 }
 
 impl ChunkSource for GuardedBody {
@@ -249,39 +247,39 @@ mod tests {
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn eof_is_reported_only_after_the_response_is_sent() {
         let (mut reader, half_close) = closed();
-        assert!(reader.read_u8().await.is_err(), "nobody asks for anything");
-        let answering = half_close.begin();
-        answering.body_completion().complete();
+        assert!(reader.read_u8().await.is_err(), "EOF is reported without a pending request");
+        let pending = half_close.begin();
+        pending.body_completion().complete();
         let mut reading = Box::pin(reader.read_u8());
         tokio::select! {
             biased;
-            _ = reading.as_mut() => unreachable!("an answer is under way"),
+            _ = reading.as_mut() => unreachable!("EOF is hidden while a response is pending"),
             () = tokio::time::sleep(Duration::from_secs(3600)) => {}
         }
-        drop(answering);
+        drop(pending);
         assert!(reading.await.is_err());
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn eof_is_hidden_while_a_write_is_blocked() {
         let (mut client, server) = tokio::io::duplex(4);
-        client.shutdown().await.expect("a half-close");
+        client.shutdown().await.expect("the write side shuts down");
         let mut reader = Reader::new(server, HalfCloseState::default());
         let hour = Duration::from_secs(3600);
         let written = tokio::time::timeout(hour, reader.write_all(b"response")).await;
-        assert!(written.is_err(), "only half of it fits");
+        assert!(written.is_err(), "only half of the response fits in the buffer");
         assert!(tokio::time::timeout(hour, reader.read_u8()).await.is_err(), "EOF is hidden");
-        client.read_u32().await.expect("the first half");
-        reader.write_all(b"onse").await.expect("the second half");
+        client.read_u32().await.expect("the client reads the first half");
+        reader.write_all(b"onse").await.expect("the second half is written");
         assert!(reader.read_u8().await.is_err());
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn eof_is_reported_after_the_half_close_timeout() {
         let (mut reader, half_close) = closed();
-        let answering = half_close.begin();
-        answering.set_half_close_timeout(Duration::from_secs(5));
-        answering.body_completion().complete();
+        let pending = half_close.begin();
+        pending.set_half_close_timeout(Duration::from_secs(5));
+        pending.body_completion().complete();
         let began = Instant::now();
         assert!(reader.read_u8().await.is_err());
         assert_eq!(began.elapsed().as_secs(), 5);
@@ -296,7 +294,10 @@ mod tests {
         let _second = half_close.begin();
         late.complete();
         let began = Instant::now();
-        assert!(reader.read_u8().await.is_err(), "the first one's last word is not the second's");
+        assert!(
+            reader.read_u8().await.is_err(),
+            "completing the first request does not complete the second"
+        );
         assert_eq!(began.elapsed(), PARTIAL_REQUEST_TIMEOUT);
     }
 }

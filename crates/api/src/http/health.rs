@@ -59,8 +59,8 @@ fn split(path: &str) -> Option<(&'static str, &'static [&'static str], Option<&'
         if rest.is_empty() {
             return Some((endpoint, checks, None));
         }
-        let one = checks.iter().find(|check| rest.strip_prefix('/') == Some(check));
-        return one.map(|one| (endpoint, checks, Some(*one)));
+        let selected = checks.iter().find(|check| rest.strip_prefix('/') == Some(check));
+        return selected.map(|selected| (endpoint, checks, Some(*selected)));
     }
     None
 }
@@ -120,14 +120,15 @@ async fn unhealthy_reason(member: &MemberState, query: Option<&str>) -> Option<U
 
 /// Serves `/livez`, `/readyz` and the paths of their individual checks.
 pub(super) async fn check(member: &MemberState, path: &str, query: Option<&str>) -> Response<Body> {
-    let Some((endpoint, checks, one)) = split(path) else {
+    let Some((endpoint, checks, selected)) = split(path) else {
         return text(StatusCode::NOT_FOUND, "404 page not found\n");
     };
-    let excluded = |name: &str| one.is_none() && query_values(query, "exclude").any(|e| e == name);
+    let excluded =
+        |name: &str| selected.is_none() && query_values(query, "exclude").any(|e| e == name);
     let mut lines = String::new();
     let mut failed = false;
-    let wanted = checks.iter().filter(|name| one.is_none_or(|one| one == **name));
-    for &name in wanted.filter(|name| !excluded(name)) {
+    let requested = checks.iter().filter(|name| selected.is_none_or(|selected| selected == **name));
+    for &name in requested.filter(|name| !excluded(name)) {
         let outcome = run(member, name).await;
         record(&member.metrics, endpoint, name, outcome.is_ok());
         match outcome {

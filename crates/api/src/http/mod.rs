@@ -2,9 +2,9 @@
 //! `/debug/pprof/`, as well as the JSON gateway and its WebSockets.
 
 mod clean_path;
+mod extra_metrics;
 pub mod half_close;
 mod health;
-mod own_metrics;
 mod peer;
 mod repair;
 pub mod request_body;
@@ -79,26 +79,26 @@ pub async fn serve(
     mut context: RequestContext,
     mut request: Request<HttpRequestBody>,
 ) -> Response<Body> {
-    let answering = context.pending_response.take();
+    let pending = context.pending_response.take();
     if context.port == PortKind::Peer && Transport::serves(request.uri().path()) {
         // Raft streams end when the other member closes them.
-        drop(answering);
+        drop(pending);
         return serve_peer(&frontend, context.remote, request).await;
     }
-    if let Some(refused) = reject_malformed(&mut request) {
-        return if answering.is_some() { with_connection_close(refused) } else { refused };
+    if let Some(rejection) = reject_malformed(&mut request) {
+        return if pending.is_some() { with_connection_close(rejection) } else { rejection };
     }
     if let Some(rest) = request.uri().path().strip_prefix("/v3beta/") {
         let path = [gateway::PREFIX, rest].concat();
         clean_path::replace(&mut request, &path);
     }
-    if let Some(answering) = answering {
-        return serve_http1(&frontend, connection, &context, answering, request).await;
+    if let Some(pending) = pending {
+        return serve_http1(&frontend, connection, &context, pending, request).await;
     }
     let mut response = serve_port(&frontend, connection, &context, request).await;
     // The HTTP/2 server does not add a date, because gRPC responses have none.
     let date = httpdate::fmt_http_date(SystemTime::now());
-    let date = HeaderValue::try_from(date).expect("letters and digits");
+    let date = HeaderValue::try_from(date).expect("an HTTP date is a valid header value");
     response.headers_mut().insert(DATE, date);
     response
 }
@@ -107,31 +107,31 @@ async fn serve_http1(
     frontend: &Arc<Frontend>,
     connection: v3rpc::ConnectionRef,
     context: &RequestContext,
-    answering: PendingResponse,
+    pending: PendingResponse,
     request: Request<HttpRequestBody>,
 ) -> Response<Body> {
-    answering.set_half_close_timeout(half_close_timeout(request.uri().path()));
+    pending.set_half_close_timeout(half_close_timeout(request.uri().path()));
     let expects_continue = request.headers().contains_key(EXPECT);
-    let is_long = request.body().size_hint().lower() > request_body::DRAIN_BYTES_MAX as u64;
-    let request = request.map(|body| body.track_completion(answering.body_completion()));
-    let is_call = request.uri().path().starts_with(gateway::PREFIX);
+    let is_large = request.body().size_hint().lower() > request_body::DRAIN_BYTES_MAX as u64;
+    let request = request.map(|body| body.track_completion(pending.body_completion()));
+    let is_gateway_call = request.uri().path().starts_with(gateway::PREFIX);
     let call = serve_port(frontend, connection, context, request);
     let mut response = tokio::select! {
         biased;
-        response = client_closed::scope(answering.close_check(), call) => response,
-        () = until_abandoned(frontend, &answering), if is_call => gateway::cancelled(),
+        response = client_closed::scope(pending.close_check(), call) => response,
+        () = until_abandoned(frontend, &pending), if is_gateway_call => gateway::cancelled(),
     };
-    if (expects_continue || is_long) && !answering.is_request_complete() {
+    if (expects_continue || is_large) && !pending.is_request_complete() {
         // The rest of the body is never read.
         response = with_connection_close(response);
     }
-    response.map(|body| answering.until_sent(body))
+    response.map(|body| pending.until_sent(body))
 }
 
 /// Completes when the client has half-closed and its call would have to wait for a leader. Such a client has probably
-/// timed out and failed over to another member. The gateway drops writes sooner; see `gateway/departed.rs`.
-async fn until_abandoned(frontend: &Frontend, answering: &PendingResponse) {
-    answering.client_closed().await;
+/// timed out and failed over to another member. The gateway drops writes sooner; see `gateway/disconnect.rs`.
+async fn until_abandoned(frontend: &Frontend, pending: &PendingResponse) {
+    pending.client_closed().await;
     loop {
         tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
         let Ok(api) = frontend.serving().await else { return };
@@ -195,11 +195,11 @@ async fn serve_port(
     match context.port {
         PortKind::Client => serve_client(frontend, connection, context, request).await,
         PortKind::Metrics => match redirect_to_clean_path(&request) {
-            Some(elsewhere) => discard_body(request, elsewhere),
+            Some(redirection) => discard_body(request, redirection),
             None => route_without_body(frontend, context.port, request).await,
         },
         PortKind::Peer => match redirect_to_clean_path(&request) {
-            Some(elsewhere) => discard_body(request, elsewhere),
+            Some(redirection) => discard_body(request, redirection),
             None => serve_peer(frontend, context.remote, request).await,
         },
     }
@@ -229,19 +229,19 @@ async fn serve_client(
     request: Request<HttpRequestBody>,
 ) -> Response<Body> {
     if context.security == ConnectionSecurity::Plain
-        && let Some(refused) = refuse_host(&frontend.config, request.headers())
+        && let Some(rejection) = refuse_host(&frontend.config, request.headers())
     {
-        return discard_body(request, refused);
+        return discard_body(request, rejection);
     }
     if context.security == ConnectionSecurity::TlsWithCommonName
         && ignores_common_name(&frontend.latest().member, &request)
     {
-        let refused = text(
+        let rejection = text(
             StatusCode::BAD_REQUEST,
             "CommonName of client sending a request against gateway will be ignored and not used as \
              expected\n",
         );
-        return discard_body(request, refused);
+        return discard_body(request, rejection);
     }
     let origin = request.headers().get(ORIGIN).cloned();
     let mut response = if request.method() == Method::OPTIONS {
@@ -257,8 +257,8 @@ async fn serve_client(
 
 /// Whether the gateway would ignore the user in the client's certificate.
 fn ignores_common_name(member: &MemberState, request: &Request<HttpRequestBody>) -> bool {
-    let is_gateways = request.uri().path().starts_with(gateway::PREFIX);
-    is_gateways && member.config.grpc_gateway && member.auth.is_enabled()
+    let is_gateway_call = request.uri().path().starts_with(gateway::PREFIX);
+    is_gateway_call && member.config.grpc_gateway && member.auth.is_enabled()
 }
 
 /// Routes a request on the client port, the only port that serves the gateway (if enabled).
@@ -268,8 +268,8 @@ async fn route_client(
     upgraded: &Upgraded,
     request: Request<HttpRequestBody>,
 ) -> Response<Body> {
-    if let Some(elsewhere) = redirect_to_clean_path(&request) {
-        return discard_body(request, elsewhere);
+    if let Some(redirection) = redirect_to_clean_path(&request) {
+        return discard_body(request, redirection);
     }
     if !frontend.config.grpc_gateway {
         return route_without_body(frontend, PortKind::Client, request).await;
@@ -318,11 +318,11 @@ async fn route(
     request: &Request<HttpRequestBody>,
 ) -> Response<Body> {
     let path = request.uri().path();
-    let client = port == PortKind::Client;
+    let is_client_port = port == PortKind::Client;
     match path {
-        "/version" if client => get_only(request, || json(version(&api.member.cluster))),
+        "/version" if is_client_port => get_only(request, || json(version(&api.member.cluster))),
         "/health" => match reject_non_get(request) {
-            Some(refused) => refused,
+            Some(rejection) => rejection,
             None => health::health(&api.member, request.uri().query()).await,
         },
         "/metrics" => {
@@ -330,19 +330,19 @@ async fn route(
             set_content_type(&mut response, etched_metrics::CONTENT_TYPE);
             response
         }
-        "/debug/vars" if client => get_only(request, || {
+        "/debug/vars" if is_client_port => get_only(request, || {
             let mut response = Response::new(Body::text(responses::vars()));
             set_content_type(&mut response, "application/json; charset=utf-8");
             response
         }),
-        "/debug/pprof" if client && api.member.config.pprof => {
+        "/debug/pprof" if is_client_port && api.member.config.pprof => {
             redirect_to_directory(request, pprof::PREFIX)
         }
-        _ if client && api.member.config.pprof && path.starts_with(pprof::PREFIX) => {
+        _ if is_client_port && api.member.config.pprof && path.starts_with(pprof::PREFIX) => {
             pprof::serve(&path[pprof::PREFIX.len()..], request.uri().query()).await
         }
         _ if health::is_check(path) => match reject_non_get(request) {
-            Some(refused) => refused,
+            Some(rejection) => rejection,
             None => health::check(&api.member, path, request.uri().query()).await,
         },
         _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
@@ -363,7 +363,7 @@ fn render_metrics(api: &Api) -> Vec<u8> {
     if let Some(transport) = member.peers.transport() {
         etched_metrics::peers::render(&mut text, transport.metrics());
     }
-    own_metrics::render(&mut text, api);
+    extra_metrics::render(&mut text, api);
     out.extend_from_slice(text.as_bytes());
     out
 }
@@ -405,10 +405,10 @@ fn add_cors(config: &Config, origin: Option<HeaderValue>, response: &mut HeaderM
             origin
         }
     };
-    let fixed = HeaderValue::from_static;
-    response.insert("access-control-allow-methods", fixed("POST, GET, OPTIONS, PUT, DELETE"));
+    let value = HeaderValue::from_static;
+    response.insert("access-control-allow-methods", value("POST, GET, OPTIONS, PUT, DELETE"));
     response.insert("access-control-allow-origin", origin);
-    response.insert("access-control-allow-headers", fixed("accept, content-type, authorization"));
+    response.insert("access-control-allow-headers", value("accept, content-type, authorization"));
 }
 
 #[cfg(test)]

@@ -48,7 +48,7 @@ pub(super) async fn serve(
     let responder = match member.peers.transport() {
         Some(transport) => match transport.check_recipient(request.headers()) {
             Ok(responder) => responder,
-            Err(refused) => return refused.map(|body| Body::Other(Box::pin(body))),
+            Err(rejection) => return rejection.map(|body| Body::Other(Box::pin(body))),
         },
         None => None,
     };
@@ -76,11 +76,11 @@ async fn route(
         }
         "/members" => get_only(&request, || members(&member.cluster, member.cluster_id)),
         "/downgrade/enabled" => match reject_non_get(&request) {
-            Some(refused) => refused,
+            Some(rejection) => rejection,
             None => downgrade_enabled(&member.reads, &member.cluster, member.cluster_id).await,
         },
         HASH_KV => match reject_non_get(&request) {
-            Some(refused) => refused,
+            Some(rejection) => rejection,
             None => hash_kv(member, request).await,
         },
         LEASES | LEASES_INTERNAL => lease(member, request).await,
@@ -89,7 +89,7 @@ async fn route(
             let path = path.to_owned();
             match read_body(request).await {
                 Ok(body) => super::repair::serve(member, remote, &path, &body).await,
-                Err(refused) => refused,
+                Err(rejection) => rejection,
             }
         }
         path if path.starts_with(PROMOTE) => promote(member, request).await,
@@ -133,7 +133,8 @@ async fn downgrade_enabled(
 
 /// Adds the cluster id to a response for another member.
 fn with_cluster_id(cluster_id: u64, mut response: Response<Body>) -> Response<Body> {
-    let id = HeaderValue::from_str(&format!("{cluster_id:x}")).expect("hex digits");
+    let id = HeaderValue::from_str(&format!("{cluster_id:x}"))
+        .expect("hex digits are a valid header value");
     response.headers_mut().insert(CLUSTER_ID, id);
     response
 }
@@ -157,12 +158,12 @@ async fn lease(member: &Arc<MemberState>, request: Request<Incoming>) -> Respons
     if request.method() != Method::POST {
         return text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
     }
-    let renews = request.uri().path() == LEASES;
+    let is_renewal = request.uri().path() == LEASES;
     let body = match read_body(request).await {
         Ok(body) => body,
-        Err(refused) => return refused,
+        Err(rejection) => return rejection,
     };
-    if renews { renew(member, body).await } else { time_to_live(member, body).await }
+    if is_renewal { renew(member, body).await } else { time_to_live(member, body).await }
 }
 
 async fn renew(member: &MemberState, body: Bytes) -> Response<Body> {
@@ -197,7 +198,7 @@ async fn compare_rights(member: &MemberState, request: Request<Incoming>) -> Res
     let request = match read_body(request).await.map(rights::RightsRequest::decode) {
         Ok(Ok(request)) => request,
         Ok(Err(_)) => return bad_request("error unmarshalling request"),
-        Err(refused) => return refused,
+        Err(rejection) => return rejection,
     };
     if let Some(rejection) =
         reject_unless_caught_up(&member.config, &member.reads, &member.raft).await
@@ -302,23 +303,23 @@ async fn promote_as(
 
 /// Parses the revision of a hash request. The default is 0, which means the current revision.
 fn requested_revision(body: &[u8]) -> Option<i64> {
-    let asked: Option<Map<String, Value>> = serde_json::from_slice(body).ok()?;
-    asked
+    let fields: Option<Map<String, Value>> = serde_json::from_slice(body).ok()?;
+    fields
         .unwrap_or_default()
         .get("revision")
-        .filter(|given| !given.is_null())
+        .filter(|revision| !revision.is_null())
         .map_or(Some(0), Value::as_i64)
 }
 
 async fn hash_kv(member: &Arc<MemberState>, request: Request<Incoming>) -> Response<Body> {
-    let own = format!("{:x}", member.cluster_id);
-    let given = request.headers().get(CLUSTER_ID).filter(|given| !given.is_empty());
-    if given.is_some_and(|given| *given != own) {
+    let cluster_id = format!("{:x}", member.cluster_id);
+    let header = request.headers().get(CLUSTER_ID).filter(|header| !header.is_empty());
+    if header.is_some_and(|header| *header != cluster_id) {
         return text(StatusCode::PRECONDITION_FAILED, format!("{OTHER_CLUSTER}\n"));
     }
     let body = match read_body(request).await {
         Ok(body) => body,
-        Err(refused) => return refused,
+        Err(rejection) => return rejection,
     };
     let Some(revision) = requested_revision(&body) else {
         return bad_request("error unmarshalling request");

@@ -20,20 +20,22 @@ use super::responses::json;
 use etched_net::grpc::{Body, ChunkSource};
 use etched_net::plain::text;
 
-/// Handles a POST to `path` from the address `from`.
+/// Handles a POST to `path` from the address `remote`.
 pub(super) async fn serve(
     member: &Arc<MemberState>,
-    from: Option<SocketAddr>,
+    remote: Option<SocketAddr>,
     path: &str,
     body: &[u8],
 ) -> Response<Body> {
-    match handle(member, from, path, body).await {
+    match handle(member, remote, path, body).await {
         Ok(RepairResponse::Json(response)) => json(response),
-        Ok(RepairResponse::Store(StoreStream { mark, chunks: parts })) => {
-            let mut response = Response::new(Body::Chunks(Box::pin(StoreChunks(parts))));
-            response
-                .headers_mut()
-                .insert(MARK, HeaderValue::try_from(mark).expect("JSON of numbers"));
+        Ok(RepairResponse::Store(StoreStream { mark, chunks })) => {
+            let mut response = Response::new(Body::Chunks(Box::pin(StoreChunks(chunks))));
+            response.headers_mut().insert(
+                MARK,
+                HeaderValue::try_from(mark)
+                    .expect("JSON with only numbers is a valid header value"),
+            );
             response
         }
         Err(refusal @ Refusal::NoSuchPath) => text(StatusCode::NOT_FOUND, format!("{refusal}\n")),

@@ -35,13 +35,13 @@ pub enum HttpRequestBody {
 
 impl HttpRequestBody {
     /// Makes the body report when it has arrived completely.
-    pub(super) fn track_completion(self, receipt: BodyCompletion) -> Self {
+    pub(super) fn track_completion(self, completion: BodyCompletion) -> Self {
         match self {
             Self::Hyper(body) => {
                 if body.is_end_stream() {
-                    receipt.complete();
+                    completion.complete();
                 }
-                Self::Tracked(body, receipt)
+                Self::Tracked(body, completion)
             }
             other => other,
         }
@@ -60,7 +60,7 @@ impl HttpRequestBody {
             return;
         }
         tokio::task::spawn_local(async move {
-            let rest = async {
+            let drain = async {
                 let mut read = 0;
                 while let Some(Ok(frame)) = poll_fn(|cx| Pin::new(&mut self).poll_frame(cx)).await {
                     read += frame.data_ref().map_or(0, Bytes::len);
@@ -70,7 +70,7 @@ impl HttpRequestBody {
                 }
             };
             // After the timeout, the stream is closed.
-            let _ = tokio::time::timeout(DRAIN_TIMEOUT, rest).await;
+            let _ = tokio::time::timeout(DRAIN_TIMEOUT, drain).await;
         });
     }
 }
@@ -87,10 +87,10 @@ impl Body for HttpRequestBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         match self.get_mut() {
             Self::Hyper(body) => Pin::new(body).poll_frame(cx).map_err(Error::from),
-            Self::Tracked(body, receipt) => {
+            Self::Tracked(body, completion) => {
                 let frame = ready!(Pin::new(&mut *body).poll_frame(cx));
                 if frame.is_none() || body.is_end_stream() {
-                    receipt.complete();
+                    completion.complete();
                 }
                 Poll::Ready(frame.map(|frame| frame.map_err(Error::from)))
             }

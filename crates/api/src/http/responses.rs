@@ -23,8 +23,8 @@ pub(super) fn redirect<B>(request: &Request<B>, path: &str) -> Response<Body> {
     let location = format!("{path}{query}");
     let mut response = Response::new(Body::Empty);
     if matches!(*request.method(), Method::GET | Method::HEAD) {
-        let shown = location.replace('&', "&amp;").replace('"', "&#34;").replace('\'', "&#39;");
-        let link = format!("<a href=\"{shown}\">Temporary Redirect</a>.\n\n");
+        let escaped = location.replace('&', "&amp;").replace('"', "&#34;").replace('\'', "&#39;");
+        let link = format!("<a href=\"{escaped}\">Temporary Redirect</a>.\n\n");
         response = Response::new(Body::text(link));
         set_content_type(&mut response, "text/html; charset=utf-8");
     }

@@ -67,7 +67,7 @@ pub(super) fn is_upgrade_request(headers: &HeaderMap) -> bool {
 
 fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
     let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
-    values.flat_map(|value| value.split(',')).any(|have| have.trim().eq_ignore_ascii_case(token))
+    values.flat_map(|value| value.split(',')).any(|item| item.trim().eq_ignore_ascii_case(token))
 }
 
 /// Accepts a WebSocket upgrade and stores its call in `upgraded`, or rejects an invalid request.
@@ -79,24 +79,25 @@ pub(super) fn accept_upgrade(
 ) -> Response<Body> {
     let headers = request.headers();
     if request.method() != Method::GET {
-        return refused(StatusCode::METHOD_NOT_ALLOWED);
+        return reject_upgrade(StatusCode::METHOD_NOT_ALLOWED);
     }
     let key = headers.get(SEC_WEBSOCKET_KEY).map_or(&b""[..], HeaderValue::as_bytes);
-    let is_key = BASE64.decode(key).is_ok_and(|key| key.len() == 16);
-    if !has_token(headers, &SEC_WEBSOCKET_VERSION, "13") || !is_key {
-        return refused(StatusCode::BAD_REQUEST);
+    let is_valid_key = BASE64.decode(key).is_ok_and(|key| key.len() == 16);
+    if !has_token(headers, &SEC_WEBSOCKET_VERSION, "13") || !is_valid_key {
+        return reject_upgrade(StatusCode::BAD_REQUEST);
     }
     let digest = digest(&SHA1_FOR_LEGACY_USE_ONLY, &[key, KEY_SUFFIX.as_bytes()].concat());
-    let accept = HeaderValue::try_from(BASE64.encode(digest)).expect("base64 is visible");
+    let accept =
+        HeaderValue::try_from(BASE64.encode(digest)).expect("base64 is a valid header value");
     let protocol = headers.get(SEC_WEBSOCKET_PROTOCOL).map_or(&b""[..], HeaderValue::as_bytes);
     let mut response = Response::new(Body::Empty);
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    let outgoing = response.headers_mut();
-    outgoing.insert(UPGRADE, HeaderValue::from_static("websocket"));
-    outgoing.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-    outgoing.insert(SEC_WEBSOCKET_ACCEPT, accept);
+    let response_headers = response.headers_mut();
+    response_headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+    response_headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    response_headers.insert(SEC_WEBSOCKET_ACCEPT, accept);
     if protocol.starts_with(b"Bearer") {
-        outgoing.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
+        response_headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
     }
     let mut call = Request::new(());
     *call.method_mut() = Method::POST;
@@ -109,7 +110,7 @@ pub(super) fn accept_upgrade(
     response
 }
 
-fn refused(status: StatusCode) -> Response<Body> {
+fn reject_upgrade(status: StatusCode) -> Response<Body> {
     let reason = status.canonical_reason().unwrap_or_default();
     let mut response = text(status, format!("{reason}\n"));
     response.headers_mut().insert(SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
@@ -152,24 +153,24 @@ impl WebSocketCall {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let most = 2 * self.frontend.config.message_limit() + MESSAGE_EXTRA;
+        let max_bytes = 2 * self.frontend.config.message_limit() + MESSAGE_EXTRA;
         let config = WebSocketConfig::default()
             .read_buffer_size(READ_BUFFER)
             .write_buffer_size(0)
-            .max_message_size(Some(most))
-            .max_frame_size(Some(most));
+            .max_message_size(Some(max_bytes))
+            .max_frame_size(Some(max_bytes));
         let socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await;
         let (mut out, messages) = socket.split();
         let (sender, receiver) = mpsc::channel(1);
         let request = self.request.map(|()| HttpRequestBody::Messages(receiver));
-        let answering = async {
-            let outgoing = gateway::serve(self.frontend, self.connection, request).await;
-            send(outgoing.into_body(), &mut out).await
+        let respond = async {
+            let response = gateway::serve(self.frontend, self.connection, request).await;
+            send(response.into_body(), &mut out).await
         };
         let mut receiving = pin!(receive(messages, sender));
         tokio::select! {
             () = receiving.as_mut() => {}
-            sent = answering => {
+            sent = respond => {
                 sent?;
                 let close = CloseFrame { code: CloseCode::Normal, reason: Utf8Bytes::default() };
                 let _ = out.send(Message::Close(Some(close))).await;
@@ -193,8 +194,8 @@ where
         match message {
             Message::Text(_) | Message::Binary(_) => {
                 // The newline keeps the JSON values of consecutive messages apart. Two numbers would otherwise merge.
-                let piece = [&message.into_data()[..], b"\n"].concat();
-                let _ = body.send(piece.into()).await;
+                let chunk = [&message.into_data()[..], b"\n"].concat();
+                let _ = body.send(chunk.into()).await;
             }
             Message::Close(_) => return,
             Message::Ping(_) | Message::Pong(_) | Message::Frame(_) => {}
@@ -204,19 +205,19 @@ where
 
 /// Sends each line of a response as a WebSocket message. A line that spans several body chunks is sent as a fragmented
 /// message.
-async fn send<S>(mut outgoing: Body, out: &mut SplitSink<Socket<S>, Message>) -> io::Result<()>
+async fn send<S>(mut body: Body, out: &mut SplitSink<Socket<S>, Message>) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let mut opcode = OpCode::Data(Data::Text);
-    while let Some(frame) = poll_fn(|cx| Pin::new(&mut outgoing).poll_frame(cx)).await {
-        let Ok(mut piece) = frame.map_err(io::Error::other)?.into_data() else { continue };
-        let is_line = piece.ends_with(b"\n");
+    while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+        let Ok(mut chunk) = frame.map_err(io::Error::other)?.into_data() else { continue };
+        let is_line = chunk.ends_with(b"\n");
         if is_line {
-            piece.truncate(piece.len() - 1);
+            chunk.truncate(chunk.len() - 1);
         }
-        let is_last = is_line || outgoing.is_end_stream();
-        let frame = Frame::message(piece, opcode, is_last);
+        let is_last = is_line || body.is_end_stream();
+        let frame = Frame::message(chunk, opcode, is_last);
         out.send(Message::Frame(frame)).await.map_err(io::Error::other)?;
         opcode = OpCode::Data(if is_last { Data::Text } else { Data::Continue });
     }
@@ -242,7 +243,7 @@ mod tests {
         for (name, value) in fields {
             headers.append(*name, HeaderValue::from_static(value));
         }
-        token(&headers).map(|token| token.to_str().expect("a text").to_owned())
+        token(&headers).map(|token| token.to_str().expect("the token is ASCII").to_owned())
     }
 
     #[test]
@@ -274,13 +275,13 @@ mod tests {
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn client_that_does_not_read_applies_backpressure() {
-        let (near, _far) = tokio::io::duplex(64 << 10);
+        let (server, _client) = tokio::io::duplex(64 << 10);
         let (mut out, _in) =
-            WebSocketStream::from_raw_socket(near, Role::Server, None).await.split();
-        let taken = Arc::new(AtomicUsize::new(0));
-        let outgoing = Body::Chunks(Box::pin(Endless(Arc::clone(&taken))));
-        let sent = tokio::time::timeout(Duration::from_secs(60), send(outgoing, &mut out)).await;
-        assert!(sent.is_err(), "it waits");
-        assert!((60..70).contains(&taken.load(Ordering::Relaxed)), "{taken:?}");
+            WebSocketStream::from_raw_socket(server, Role::Server, None).await.split();
+        let chunks_read = Arc::new(AtomicUsize::new(0));
+        let body = Body::Chunks(Box::pin(Endless(Arc::clone(&chunks_read))));
+        let sent = tokio::time::timeout(Duration::from_secs(60), send(body, &mut out)).await;
+        assert!(sent.is_err(), "the send blocks");
+        assert!((60..70).contains(&chunks_read.load(Ordering::Relaxed)), "{chunks_read:?}");
     }
 }

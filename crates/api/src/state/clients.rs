@@ -70,10 +70,10 @@ impl ClientCounters {
             requests: self.0.requests.load(Ordering::Relaxed),
             received_bytes: self.0.received_bytes.load(Ordering::Relaxed),
             sent_bytes: self.0.sent_bytes.load(Ordering::Relaxed),
-            backlog: backlogs.reduce(|sum, one| Backlog {
-                slow_watchers: sum.slow_watchers + one.slow_watchers,
-                revisions: sum.revisions.max(one.revisions),
-                pending_events: sum.pending_events + one.pending_events,
+            backlog: backlogs.reduce(|sum, backlog| Backlog {
+                slow_watchers: sum.slow_watchers + backlog.slow_watchers,
+                revisions: sum.revisions.max(backlog.revisions),
+                pending_events: sum.pending_events + backlog.pending_events,
             }),
         }
     }
@@ -95,23 +95,23 @@ impl Clients {
     /// The counter for a new connection from this address.
     pub fn counters_for(&self, address: Option<IpAddr>) -> ClientCounters {
         let Some(address) = address else { return self.other.clone() };
-        let mut counts = self.by_address.lock();
-        if counts.len() >= CLIENTS_MAX && !counts.contains_key(&address) {
-            counts.retain(|_, count| count.has_connections());
-            if counts.len() >= CLIENTS_MAX {
+        let mut by_address = self.by_address.lock();
+        if by_address.len() >= CLIENTS_MAX && !by_address.contains_key(&address) {
+            by_address.retain(|_, counters| counters.has_connections());
+            if by_address.len() >= CLIENTS_MAX {
                 return self.other.clone();
             }
         }
-        counts.entry(address).or_default().clone()
+        by_address.entry(address).or_default().clone()
     }
 
     /// Returns the load of each client that has sent a request.
     pub(crate) fn loads(&self) -> Vec<ClientLoad> {
         let by_address = self.by_address.lock().clone();
-        let named = by_address.iter().map(|(address, count)| (address.to_string(), count));
+        let named = by_address.iter().map(|(address, counters)| (address.to_string(), counters));
         named
             .chain([("other".to_owned(), &self.other)])
-            .map(|(client, count)| count.load(client))
+            .map(|(client, counters)| counters.load(client))
             .filter(|load| load.requests > 0)
             .collect()
     }
@@ -156,6 +156,10 @@ mod tests {
         connections.pop();
         newest().add_request();
         assert_eq!(clients.counts().len(), CLIENTS_MAX + 1);
-        assert_eq!(clients.counts().last(), Some(&("other".to_owned(), 1)), "it has a place now");
+        assert_eq!(
+            clients.counts().last(),
+            Some(&("other".to_owned(), 1)),
+            "the new client has its own counters"
+        );
     }
 }

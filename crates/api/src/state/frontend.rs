@@ -109,7 +109,7 @@ impl Frontend {
             if self.current.borrow().has_ended {
                 return Err(Error::Stopped);
             }
-            changes.changed().await.expect("self has the sender");
+            changes.changed().await.expect("the frontend owns the sender");
         }
     }
 
@@ -136,7 +136,7 @@ impl Frontend {
 
     async fn wait_for(&self, matches: impl Fn(&Current) -> bool) -> Arc<Api> {
         let mut current = self.current.subscribe();
-        Arc::clone(&current.wait_for(matches).await.expect("self has the sender").api)
+        Arc::clone(&current.wait_for(matches).await.expect("the frontend owns the sender").api)
     }
 
     /// Whether `run` has stopped, or is stopping, to install a snapshot.
@@ -191,10 +191,11 @@ impl Frontend {
                 let api = self.latest();
                 (api.run, api.member.lifecycle.subscribe())
             };
-            let is_match = match phases.wait_for(|it| it.is_restarting() || matches(*it)).await {
-                Ok(phase) => matches(*phase),
-                Err(_) => false,
-            };
+            let is_match =
+                match phases.wait_for(|phase| phase.is_restarting() || matches(*phase)).await {
+                    Ok(phase) => matches(*phase),
+                    Err(_) => false,
+                };
             if is_match {
                 return;
             }

@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 pub(crate) struct HeldKeys {
     keys: Mutex<HashMap<Bytes, Key>>,
     /// Notified when a key's deletion has finished.
-    free: Notify,
+    key_freed: Notify,
 }
 
 /// The create revision and mod revision of a key after its latest put.
@@ -53,15 +53,15 @@ struct Key {
 impl HeldKeys {
     /// Registers a call that uses `key`. Waits while the key is being deleted.
     pub(crate) async fn enter(&self, key: &Bytes) {
-        let mut free = std::pin::pin!(self.free.notified());
+        let mut key_freed = std::pin::pin!(self.key_freed.notified());
         loop {
             // Register for the notification before checking, so that no wake-up is missed.
-            free.as_mut().enable();
+            key_freed.as_mut().enable();
             if self.try_enter(key) {
                 return;
             }
-            free.as_mut().await;
-            free.set(self.free.notified());
+            key_freed.as_mut().await;
+            key_freed.set(self.key_freed.notified());
         }
     }
 
@@ -114,7 +114,7 @@ impl HeldKeys {
     /// Called when the deletion is applied or has failed permanently.
     pub(crate) fn finish_deletion(&self, key: &Bytes) {
         self.keys.lock().remove(key);
-        self.free.notify_waiters();
+        self.key_freed.notify_waiters();
     }
 }
 
@@ -145,7 +145,7 @@ mod tests {
         assert!(!held_keys.try_enter(&KEY));
         held_keys.finish_deletion(&KEY);
         assert!(held_keys.try_enter(&KEY));
-        assert_eq!(held_keys.leave(&KEY), None, "nobody has put it");
+        assert_eq!(held_keys.leave(&KEY), None, "the key was never written");
         assert!(held_keys.keys.lock().is_empty());
     }
 

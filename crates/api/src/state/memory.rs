@@ -121,10 +121,10 @@ impl AsRef<[u8]> for PermittedBytes {
 struct MemoryPolicy(usize);
 
 impl AdmissionPolicy for MemoryPolicy {
-    fn decide(&mut self, claim: Demand, used: Usage) -> AdmissionDecision {
-        if used.by_caller > 0 && used.by_caller + claim.size > self.0 / 2 {
+    fn decide(&mut self, demand: Demand, used: Usage) -> AdmissionDecision {
+        if used.by_caller > 0 && used.by_caller + demand.size > self.0 / 2 {
             AdmissionDecision::Skip
-        } else if used.total + claim.size > self.0 {
+        } else if used.total + demand.size > self.0 {
             AdmissionDecision::Stop
         } else {
             AdmissionDecision::Admit
@@ -161,13 +161,13 @@ impl MemoryPool {
 
     /// Returns the number of bytes currently available to `caller`.
     pub(crate) fn capacity_for(&self, caller: CallerId) -> usize {
-        let Usage { total: by_all, by_caller } = self.semaphore.used(caller);
-        self.bytes.saturating_sub(by_all).min((self.bytes / 2).saturating_sub(by_caller))
+        let Usage { total, by_caller } = self.semaphore.used(caller);
+        self.bytes.saturating_sub(total).min((self.bytes / 2).saturating_sub(by_caller))
     }
 
     /// See [`FairSemaphore::has_too_many_waiters`].
-    pub(crate) fn has_too_many_waiters(&self, caller: CallerId, most: usize) -> bool {
-        self.semaphore.has_too_many_waiters(caller, most)
+    pub(crate) fn has_too_many_waiters(&self, caller: CallerId, max_waiters: usize) -> bool {
+        self.semaphore.has_too_many_waiters(caller, max_waiters)
     }
 
     /// Waits for a permit.
@@ -176,19 +176,20 @@ impl MemoryPool {
         caller: CallerId,
         bytes: usize,
     ) -> impl Future<Output = MemoryPermit> + Send + use<> {
-        let turns = self.semaphore.clone();
-        let most = self.permit_bytes_max();
+        let semaphore = self.semaphore.clone();
+        let counted_max = self.permit_bytes_max();
         async move {
-            let queued = turns.acquire(caller, Demand::from_bytes(bytes.min(most)));
-            MemoryPermit::new(queued.await, bytes, most)
+            let queued = semaphore.acquire(caller, Demand::from_bytes(bytes.min(counted_max)));
+            MemoryPermit::new(queued.await, bytes, counted_max)
         }
     }
 
     /// Returns a permit if one is available without waiting.
     pub(crate) fn try_acquire(&self, caller: CallerId, bytes: usize) -> Option<MemoryPermit> {
-        let most = self.permit_bytes_max();
-        let turn = self.semaphore.try_acquire(caller, Demand::from_bytes(bytes.min(most)))?;
-        Some(MemoryPermit::new(turn, bytes, most))
+        let counted_max = self.permit_bytes_max();
+        let permit =
+            self.semaphore.try_acquire(caller, Demand::from_bytes(bytes.min(counted_max)))?;
+        Some(MemoryPermit::new(permit, bytes, counted_max))
     }
 
     /// Returns a permit for memory that is already in use, even if the pool is exhausted.
@@ -209,8 +210,8 @@ pub(crate) struct MemoryPermit {
 }
 
 impl MemoryPermit {
-    fn new(turn: Permit<MemoryPolicy>, bytes: usize, counted_max: usize) -> Self {
-        Self { permit: turn, bytes, counted_max, expires_at: Instant::now() + PERMIT_TTL }
+    fn new(permit: Permit<MemoryPolicy>, bytes: usize, counted_max: usize) -> Self {
+        Self { permit, bytes, counted_max, expires_at: Instant::now() + PERMIT_TTL }
     }
 
     pub(crate) const fn caller(&self) -> CallerId {
@@ -227,9 +228,9 @@ impl MemoryPermit {
         }
     }
 
-    /// Makes the permit expire `time` from now.
-    pub(crate) fn set_ttl(&mut self, time: Duration) {
-        self.expires_at = Instant::now() + time;
+    /// Makes the permit expire `ttl` from now.
+    pub(crate) fn set_ttl(&mut self, ttl: Duration) {
+        self.expires_at = Instant::now() + ttl;
     }
 
     /// Whether the permit has expired.
@@ -257,30 +258,30 @@ mod tests {
     const BUSY: CallerId = CallerId::Connection(1);
     const QUIET: CallerId = CallerId::Connection(2);
 
-    async fn gets(permit: impl Future<Output = MemoryPermit>) -> Option<MemoryPermit> {
+    async fn wait_for_permit(permit: impl Future<Output = MemoryPermit>) -> Option<MemoryPermit> {
         tokio::time::timeout(PERMIT_TTL, permit).await.ok()
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn one_caller_cannot_exhaust_the_pool() {
         let pool = MemoryPool::new(8);
-        let first = gets(pool.acquire(BUSY, 3)).await.expect("it is free");
+        let first = wait_for_permit(pool.acquire(BUSY, 3)).await.expect("the pool is empty");
         assert!(!first.must_release());
         let mut second = pin!(pool.acquire(BUSY, 3));
-        assert!(gets(second.as_mut()).await.is_none());
-        assert!(gets(pool.acquire(QUIET, 5)).await.is_some());
+        assert!(wait_for_permit(second.as_mut()).await.is_none());
+        assert!(wait_for_permit(pool.acquire(QUIET, 5)).await.is_some());
         assert!(first.must_release());
         drop(first);
-        assert!(gets(second).await.is_some());
+        assert!(wait_for_permit(second).await.is_some());
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn oversized_response_leaves_room_only_for_small_ones() {
         let pool = MemoryPool::new(8);
-        let mut large = gets(pool.acquire(BUSY, 20)).await.expect("it is free");
-        assert!(gets(pool.acquire(QUIET, 1)).await.is_some());
-        assert!(gets(pool.acquire(QUIET, 2)).await.is_none());
+        let mut large = wait_for_permit(pool.acquire(BUSY, 20)).await.expect("the pool is empty");
+        assert!(wait_for_permit(pool.acquire(QUIET, 1)).await.is_some());
+        assert!(wait_for_permit(pool.acquire(QUIET, 2)).await.is_none());
         large.resize(6);
-        assert!(gets(pool.acquire(QUIET, 2)).await.is_some());
+        assert!(wait_for_permit(pool.acquire(QUIET, 2)).await.is_some());
     }
 }

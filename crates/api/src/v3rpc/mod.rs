@@ -50,9 +50,9 @@ pub fn serve(
     waits_since: Option<Deadline>,
     request: Request<GrpcRequestBody>,
 ) -> ResponseFuture {
-    let head = GrpcHeaders::new(&request);
-    if let Some(refused) = head.rejection(needs_host) {
-        return ready_response(refused);
+    let headers = GrpcHeaders::new(&request);
+    if let Some(rejection) = headers.rejection(needs_host) {
+        return ready_response(rejection);
     }
     // As in etcd, a query string counts as part of the method name.
     let method =
@@ -61,52 +61,53 @@ pub fn serve(
             Err(status) => return ready_response(grpc::error(&status)),
         };
     // A restarting member can still forward renewals, and many clients open a stream for each renewal.
-    let renewing = || {
+    let api_for_renewals = || {
         let api = (method == Method::LeaseKeepAlive).then(|| frontend.latest());
         api.filter(|api| api.member.lifecycle.is_published())
     };
-    let Some(api) = frontend.try_serving().or_else(renewing) else {
+    let Some(api) = frontend.try_serving().or_else(api_for_renewals) else {
         let since = waits_since.unwrap_or_else(Deadline::now);
-        let deadline = head.call_timeout().and_then(|timeout| since.checked_add(timeout));
+        let deadline = headers.call_timeout().and_then(|timeout| since.checked_add(timeout));
         let name = common_name.map(str::to_owned);
         return after_restart(frontend, deadline, move |frontend| {
             serve(frontend, connection, name.as_deref(), needs_host, Some(since), request)
         });
     };
     let tracer = api.member.tracer.as_ref();
-    let traced = tracer.and_then(|it| it.begin(method.path(), request.headers(), connection.local));
+    let traced =
+        tracer.and_then(|tracer| tracer.begin(method.path(), request.headers(), connection.local));
     api.methods.started(method);
     connection.requests.add_request();
     let headers_checked =
-        check_headers(&api.member.raft, &api.member.metrics, method, &head, waits_since);
-    let credentials = || Credentials::new(head.token(), common_name, head.through_gateway);
-    let sender = || (credentials(), connection.remote);
+        check_headers(&api.member.raft, &api.member.metrics, method, &headers, waits_since);
+    let credentials = || Credentials::new(headers.token(), common_name, headers.through_gateway);
+    let caller = || (credentials(), connection.remote);
     let is_audited = api.member.audit.is_some();
     let guard = CallGuard::new(
         &frontend,
         method,
-        head.requires_leader,
+        headers.requires_leader,
         is_audited,
         &connection.requests,
-        sender,
+        caller,
     );
-    let response_type = head.response_content_type();
+    let content_type = headers.response_content_type();
     let credentials = credentials();
-    let client = Client::new(&head, method, &request);
-    let wants_leader = head.requires_leader;
+    let client = Client::new(&headers, method, &request);
+    let requires_leader = headers.requires_leader;
     let has_foreign_token =
         method == Method::LeaseKeepAlive && api.member.authorizer.is_token_ahead(&credentials);
     if method == Method::Authenticate {
         connection.redirects.record_login();
     }
-    let response = move || match headers_checked {
+    let respond = move || match headers_checked {
         Ok((encoding, deadline)) => {
             let compresses = encoding == Encoding::Gzip;
-            let origin = CallContext { compresses, waits_since, ..connection.origins.anonymous() };
+            let context = CallContext { compresses, waits_since, ..connection.origins.anonymous() };
             let call = Call {
                 frontend,
                 connection,
-                origin,
+                context,
                 method,
                 encoding,
                 deadline,
@@ -117,11 +118,12 @@ pub fn serve(
             let member = &api.member;
             // Clients abandon a watch after "no leader". etcd accepts no clients until it is published, so until then
             // the call waits instead.
-            let lacks_leader =
-                wants_leader && member.raft.leader().is_none() && member.lifecycle.is_published();
+            let lacks_leader = requires_leader
+                && member.raft.leader().is_none()
+                && member.lifecycle.is_published();
             let dispatch =
                 if lacks_leader { dispatch_with_leader } else { dispatch_with_credentials };
-            with_content_type(response_type, dispatch(call, request, credentials))
+            with_content_type(content_type, dispatch(call, request, credentials))
         }
         Err(status) => {
             guard.fail(&status);
@@ -129,8 +131,8 @@ pub fn serve(
         }
     };
     match traced {
-        None => response(),
-        Some(call) => traced::run(call, response),
+        None => respond(),
+        Some(call) => traced::run(call, respond),
     }
 }
 
@@ -199,16 +201,13 @@ fn dispatch_with_credentials(
     }
 }
 
-/// Sets the response's content type to `response_type`, unless that is `None`.
-fn with_content_type(
-    response_type: Option<HeaderValue>,
-    answering: ResponseFuture,
-) -> ResponseFuture {
-    match response_type {
-        None => answering,
-        Some(response_type) => Box::pin(async {
-            let mut response = answering.await;
-            response.headers_mut().insert(CONTENT_TYPE, response_type);
+/// Sets the response's content type to `content_type`, unless that is `None`.
+fn with_content_type(content_type: Option<HeaderValue>, future: ResponseFuture) -> ResponseFuture {
+    match content_type {
+        None => future,
+        Some(content_type) => Box::pin(async {
+            let mut response = future.await;
+            response.headers_mut().insert(CONTENT_TYPE, content_type);
             response
         }),
     }
@@ -223,19 +222,19 @@ fn check_headers(
     raft: &RaftHandle,
     metrics: &Metrics,
     method: Method,
-    head: &GrpcHeaders<'_>,
+    headers: &GrpcHeaders<'_>,
     waits_since: Option<Deadline>,
 ) -> Result<(Encoding, Option<Deadline>), Status> {
     if raft.is_learner() && !method.is_allowed_on_learner() {
         return Err(Error::NotSupportedForLearner.into());
     }
     let waited = waits_since.map(|since| since.elapsed()).unwrap_or_default();
-    let timeout = head.call_timeout().map(|timeout| timeout.saturating_sub(waited));
+    let timeout = headers.call_timeout().map(|timeout| timeout.saturating_sub(waited));
     if timeout == Some(Duration::ZERO) {
         return Err(grpc::deadline_exceeded());
     }
-    let encoding = head.encoding()?;
-    let version = match head.client_version {
+    let encoding = headers.encoding()?;
+    let version = match headers.client_version {
         None => "unknown",
         Some(value) => {
             std::str::from_utf8(value.as_bytes()).map_err(|_| Error::InvalidClientApiVersion)?
@@ -246,19 +245,24 @@ fn check_headers(
     Ok((encoding, deadline))
 }
 
-/// Dispatches a call to its handler. In the closures, `o` is the call's context, `m` the decoded message and `b` its
-/// raw bytes.
+/// Dispatches a call to its handler. In the closures, `message` is the decoded request and `body` its raw bytes.
 fn dispatch<W>(call: Call, request: Request<GrpcRequestBody>, credentials: W) -> ResponseFuture
 where
     W: HasCredentials + Into<Credentials> + Clone + 'static,
 {
     match call.method {
-        Method::Range => call.unary(request, |api, o, m, _| kv::range(api, o, m, credentials)),
-        Method::Put => call.unary(request, |api, o, m, b| kv::put(api, o, &m, b, credentials)),
-        Method::DeleteRange => {
-            call.unary(request, |api, o, m, b| kv::delete_range(api, o, m, b, credentials))
+        Method::Range => call.unary(request, |api, context, message, _| {
+            kv::range(api, context, message, credentials)
+        }),
+        Method::Put => call.unary(request, |api, context, message, body| {
+            kv::put(api, context, &message, body, credentials)
+        }),
+        Method::DeleteRange => call.unary(request, |api, context, message, body| {
+            kv::delete_range(api, context, message, body, credentials)
+        }),
+        Method::Txn => {
+            call.unary_bytes(request, |api, context, body| kv::txn(api, context, body, credentials))
         }
-        Method::Txn => call.unary_bytes(request, |api, o, b| kv::txn(api, o, b, credentials)),
         _ => dispatch_rare(call, request, credentials.into()),
     }
 }
@@ -267,32 +271,39 @@ where
 fn dispatch_rare(
     call: Call,
     request: Request<GrpcRequestBody>,
-    user: Credentials,
+    credentials: Credentials,
 ) -> ResponseFuture {
     let frontend = Arc::clone(&call.frontend);
     match call.method {
-        Method::RangeStream => Box::pin(range_stream::range_stream(call, request, user)),
-        Method::Compact => call.unary(request, |api, _, m, _| kv::compact(frontend, api, m, user)),
-        Method::Watch => redirect::stream(call, |call| watch::watch(call, request, user)),
-        Method::LeaseGrant => {
-            call.unary(request, |api, o, m, b| lease::grant(frontend, api, o, m, b, user))
-        }
-        Method::LeaseRevoke => {
-            call.unary(request, |api, o, m, b| lease::revoke(frontend, api, o, m, b, user))
-        }
+        Method::RangeStream => Box::pin(range_stream::range_stream(call, request, credentials)),
+        Method::Compact => call
+            .unary(request, |api, _, message, _| kv::compact(frontend, api, message, credentials)),
+        Method::Watch => redirect::stream(call, |call| watch::watch(call, request, credentials)),
+        Method::LeaseGrant => call.unary(request, |api, context, message, body| {
+            lease::grant(frontend, api, context, message, body, credentials)
+        }),
+        Method::LeaseRevoke => call.unary(request, |api, context, message, body| {
+            lease::revoke(frontend, api, context, message, body, credentials)
+        }),
         Method::LeaseKeepAlive => {
-            redirect::stream(call, |call| renewals::keep_alive(call, request, user))
+            redirect::stream(call, |call| renewals::keep_alive(call, request, credentials))
         }
-        Method::LeaseTimeToLive => {
-            call.unary(request, |api, o, m, _| lease::time_to_live(api, o, m, user))
+        Method::LeaseTimeToLive => call.unary(request, |api, context, message, _| {
+            lease::time_to_live(api, context, message, credentials)
+        }),
+        Method::LeaseLeases => call.unary(request, |api, context, message, _| {
+            lease::leases(api, context, message, credentials)
+        }),
+        Method::Snapshot => Box::pin(snapshot::snapshot(call, request, credentials)),
+        Method::HealthCheck => {
+            call.unary(request, |api, _, message, _| health::check(api, message))
         }
-        Method::LeaseLeases => call.unary(request, |api, o, m, _| lease::leases(api, o, m, user)),
-        Method::Snapshot => Box::pin(snapshot::snapshot(call, request, user)),
-        Method::HealthCheck => call.unary(request, |api, _, m, _| health::check(api, m)),
-        Method::HealthList => call.unary(request, |api, _, m, _| health::list(api, m)),
+        Method::HealthList => call.unary(request, |api, _, message, _| health::list(api, message)),
         Method::HealthWatch => Box::pin(health::watch(call, request)),
-        Method::Observe => Box::pin(tonic_adapter::stream::<LeaderRequest>(call, request, user)),
-        Method::Status => tonic_adapter::status(call, request, user),
-        _ => tonic_adapter::unary(call, request, user),
+        Method::Observe => {
+            Box::pin(tonic_adapter::stream::<LeaderRequest>(call, request, credentials))
+        }
+        Method::Status => tonic_adapter::status(call, request, credentials),
+        _ => tonic_adapter::unary(call, request, credentials),
     }
 }

@@ -48,7 +48,10 @@ impl ReadThreads {
     pub fn pool(&self) -> ReadPool {
         let threads = self.0.iter().map(|thread| (Arc::clone(thread), Arc::new(Semaphore::new(1))));
         ReadPool {
-            turns: FairSemaphore::new(ReadPoolPolicy::new(self.0.len(), etched_system::cores())),
+            semaphore: FairSemaphore::new(ReadPoolPolicy::new(
+                self.0.len(),
+                etched_system::cores(),
+            )),
             threads: threads.collect(),
         }
     }
@@ -65,15 +68,15 @@ impl ReadThreads {
 /// The read pool that all network threads of a member share.
 #[derive(Clone)]
 pub struct ReadPool {
-    turns: FairSemaphore<ReadPoolPolicy>,
+    semaphore: FairSemaphore<ReadPoolPolicy>,
     threads: Arc<[(Arc<Pool>, Arc<Semaphore>)]>,
 }
 
 impl ReadPool {
     /// Creates a pool without threads of its own, for tests. It admits reads as on a machine with `cores` cores.
     pub fn without_threads(cores: usize) -> Self {
-        let turns = FairSemaphore::new(ReadPoolPolicy::new(READ_THREADS, cores));
-        Self { turns, threads: Arc::new([]) }
+        let semaphore = FairSemaphore::new(ReadPoolPolicy::new(READ_THREADS, cores));
+        Self { semaphore, threads: Arc::new([]) }
     }
 
     /// Makes the current thread run its long reads on this pool.
@@ -89,7 +92,7 @@ impl ReadPool {
 }
 
 struct ReadPoolPolicy {
-    all: usize,
+    threads_max: usize,
     /// A caller that already uses a thread may use another only while fewer than this many threads are busy. This
     /// reserves threads for other callers, and prevents long reads from occupying all cores and starving short
     /// requests.
@@ -97,14 +100,14 @@ struct ReadPoolPolicy {
 }
 
 impl ReadPoolPolicy {
-    fn new(all: usize, cores: usize) -> Self {
-        Self { all, shared: cores.clamp(2, all - all / 4) }
+    fn new(threads_max: usize, cores: usize) -> Self {
+        Self { threads_max, shared: cores.clamp(2, threads_max - threads_max / 4) }
     }
 }
 
 impl AdmissionPolicy for ReadPoolPolicy {
     fn decide(&mut self, _: Demand, used: Usage) -> AdmissionDecision {
-        if used.total >= self.all {
+        if used.total >= self.threads_max {
             AdmissionDecision::Stop
         } else if used.by_caller > 0 && used.total >= self.shared {
             AdmissionDecision::Skip
@@ -128,15 +131,15 @@ pub(super) async fn on_read_pool_with_cost<T: Send + 'static>(
     bytes: usize,
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
-    let claim = Demand { size: 1, ..Demand::from_bytes(bytes.clamp(1, u32::MAX as usize)) };
-    let turn = POOL.with_borrow(|pool| pool.turns.acquire(caller, claim)).await;
+    let demand = Demand { size: 1, ..Demand::from_bytes(bytes.clamp(1, u32::MAX as usize)) };
+    let slot = POOL.with_borrow(|pool| pool.semaphore.acquire(caller, demand)).await;
     let (thread, permit) = POOL.with_borrow(ReadPool::first_idle_thread).unzip();
     // The task owns the permit, because it keeps running if the client disconnects.
     let task = blocking::run_on(thread, IfRefused::RunHere, move || {
         let began = Instant::now();
         let result = work();
         drop(permit);
-        turn.charge(
+        slot.charge(
             (began.elapsed().as_micros() as usize * MICROSECOND_COST).saturating_sub(bytes),
         );
         result
@@ -157,7 +160,7 @@ mod tests {
         let mut runtime = Builder::new_current_thread();
         let runtime = runtime.enable_time().max_blocking_threads(READ_THREADS).build().unwrap();
         let disk = Arc::new(RwLock::new(0));
-        let _hangs = disk.write();
+        let _stalled_disk = disk.write();
         LocalSet::new().block_on(&runtime, async {
             for busy in [1, 2].map(CallerId::Connection) {
                 for _ in 0..20 {
@@ -168,7 +171,7 @@ mod tests {
             yield_now().await;
             let quiet = on_read_pool(CallerId::Connection(3), || Ok(7));
             let read = tokio::time::timeout(Duration::from_secs(60), quiet).await;
-            assert_eq!(read.expect("it has a thread").unwrap(), 7);
+            assert_eq!(read.expect("the read gets a thread").unwrap(), 7);
         });
     }
 }

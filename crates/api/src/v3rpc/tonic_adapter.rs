@@ -44,11 +44,11 @@ pub(super) fn unary(
 ) -> ResponseFuture {
     let method = call.method;
     let frontend = Arc::clone(&call.frontend);
-    call.unary_bytes(request, move |api, origin, body| async move {
+    call.unary_bytes(request, move |api, context, body| async move {
         // The call keeps `body` alive anyway, so drop the rewritten copy if it is identical.
         let rewritten = Some(rewrite_like_etcd(method, &body).map_err(malformed)?);
         let body = rewritten.filter(|rewritten| *rewritten != body).unwrap_or(body);
-        let response = route(&frontend, &api, method, origin, credentials, body);
+        let response = route(&frontend, &api, method, context, credentials, body);
         // A Lock or Campaign call may wait for longer than this run lasts.
         drop(api);
         let Ok(mut response) = response.await;
@@ -86,8 +86,8 @@ pub(super) async fn stream<M: Message + Default>(
         Ok(message) => message.encode_to_vec().into(),
         Err(status) => return call.finish(Err(status)),
     };
-    let Call { frontend, connection, origin, method, encoding, deadline, guard, .. } = call;
-    let response = route(&frontend, &frontend.latest(), method, origin, credentials, body);
+    let Call { frontend, connection, context, method, encoding, deadline, guard, .. } = call;
+    let response = route(&frontend, &frontend.latest(), method, context, credentials, body);
     let (sender, responses) = ResponseStream::new(frontend, method);
     let forward = async move |sender: &mut response_stream::Sender| {
         let Ok(mut response) = response.await;
@@ -107,7 +107,7 @@ fn route(
     frontend: &Arc<Frontend>,
     api: &Api,
     method: Method,
-    origin: CallContext,
+    context: CallContext,
     credentials: Credentials,
     body: Bytes,
 ) -> BoxFuture<Response<tonic::body::Body>, Infallible> {
@@ -124,21 +124,21 @@ fn route(
     match method.service() {
         auth_server::SERVICE_NAME => {
             let writes = api.writes.clone();
-            call!(AuthServer::new(AuthService { member, writes, origin, credentials, body }))
+            call!(AuthServer::new(AuthService { member, writes, context, credentials, body }))
         }
         cluster_server::SERVICE_NAME => {
             call!(ClusterServer::new(ClusterService { member, credentials }))
         }
         maintenance_server::SERVICE_NAME => {
             let hashes = Arc::clone(&api.hashes);
-            let service = MaintenanceService { member, hashes, origin, credentials, body };
+            let service = MaintenanceService { member, hashes, context, credentials, body };
             call!(MaintenanceServer::new(service))
         }
         lock_server::SERVICE_NAME => {
-            call!(LockServer::new(Client::new(frontend, origin, credentials)))
+            call!(LockServer::new(Client::new(frontend, context, credentials)))
         }
         // Only Election methods should remain. The server would reject any other method with Unimplemented.
-        _ => call!(ElectionServer::new(Client::new(frontend, origin, credentials))),
+        _ => call!(ElectionServer::new(Client::new(frontend, context, credentials))),
     }
 }
 

@@ -61,12 +61,12 @@ pub(crate) const fn is_queued(method: Method) -> bool {
 /// Reads the next message of a stream. Memory is reserved only while the message is arriving.
 pub(crate) async fn next(
     frontend: &Frontend,
-    mut origin: CallContext,
+    mut context: CallContext,
     reader: &mut MessageReader,
 ) -> Result<Option<Bytes>, Status> {
-    let mut intake = RequestMemory::default();
+    let mut memory = RequestMemory::default();
     reader
-        .next_with_capacity(|cx, arrival| intake.poll(cx, frontend, &mut origin, false, arrival))
+        .next_with_capacity(|cx, progress| memory.poll(cx, frontend, &mut context, false, progress))
         .await
 }
 
@@ -77,15 +77,15 @@ impl RequestMemory {
         &mut self,
         cx: &mut Context<'_>,
         frontend: &Frontend,
-        origin: &mut CallContext,
+        context: &mut CallContext,
         is_queued: bool,
-        arrival: ReceiveProgress,
+        progress: ReceiveProgress,
     ) -> Poll<Result<(), Status>> {
         let state = match &mut self.0 {
             Some(state) => &mut **state,
-            None if arrival.expected <= SMALL_BYTES => return Poll::Ready(Ok(())),
+            None if progress.expected <= SMALL_BYTES => return Poll::Ready(Ok(())),
             none => {
-                none.insert(Box::new(State::new(frontend, origin, is_queued, arrival.expected)?))
+                none.insert(Box::new(State::new(frontend, context, is_queued, progress.expected)?))
             }
         };
         loop {
@@ -95,23 +95,23 @@ impl RequestMemory {
                         *state = State::admitted(permit);
                     } else {
                         ready!(timer.as_mut().poll(cx));
-                        timer.as_mut().reset(frontend.latest().writes.deadline(origin)?);
+                        timer.as_mut().reset(frontend.latest().writes.deadline(context)?);
                     }
                 }
                 State::Admitted(admitted) => {
-                    let bytes = if !admitted.keeps_permit(cx, arrival) {
+                    let bytes = if !admitted.keeps_permit(cx, progress) {
                         0
-                    } else if admitted.can_move_to_unqueued(frontend, arrival) {
-                        arrival.expected
+                    } else if admitted.can_move_to_unqueued(frontend, progress) {
+                        progress.expected
                     } else {
                         return Poll::Ready(Ok(()));
                     };
                     *state = State::Unqueued(
-                        frontend.memory.unqueued.force_acquire(origin.caller, bytes),
+                        frontend.memory.unqueued.force_acquire(context.caller, bytes),
                     );
                 }
                 State::Unqueued(permit) => {
-                    return Poll::Ready(grow(frontend, permit, arrival.received));
+                    return Poll::Ready(grow(frontend, permit, progress.received));
                 }
             }
         }
@@ -121,13 +121,13 @@ impl RequestMemory {
 impl State {
     fn new(
         frontend: &Frontend,
-        origin: &mut CallContext,
+        context: &mut CallContext,
         is_queued: bool,
         expected: usize,
     ) -> Result<Self, Status> {
         let queued = &frontend.memory.write_requests;
         let unqueued = &frontend.memory.unqueued;
-        let caller = origin.caller;
+        let caller = context.caller;
         if !is_queued {
             Ok(Self::Unqueued(unqueued.force_acquire(caller, 0)))
         } else if let Some(permit) = queued.try_acquire(caller, expected) {
@@ -138,7 +138,7 @@ impl State {
         } else if queued.has_too_many_waiters(caller, WAITING_REQUESTS_MAX) {
             Err(too_many_requests())
         } else {
-            let timer = Box::pin(sleep_until(frontend.latest().writes.deadline(origin)?));
+            let timer = Box::pin(sleep_until(frontend.latest().writes.deadline(context)?));
             Ok(Self::Queued { permit: Box::pin(queued.acquire(caller, expected)), timer })
         }
     }
@@ -158,11 +158,11 @@ impl State {
 impl Admitted {
     /// Whether this request should move to the unqueued pool: its client is sending slowly, other requests are waiting,
     /// and the whole request fits into that pool. Because the request fits, the move never causes a rejection.
-    fn can_move_to_unqueued(&self, frontend: &Frontend, arrival: ReceiveProgress) -> bool {
+    fn can_move_to_unqueued(&self, frontend: &Frontend, progress: ReceiveProgress) -> bool {
         self.ticks >= STALL_TICKS
-            && arrival.received < arrival.expected
+            && progress.received < progress.expected
             && self.permit.has_waiters()
-            && frontend.memory.unqueued.used(self.permit.caller()).total + arrival.expected
+            && frontend.memory.unqueued.used(self.permit.caller()).total + progress.expected
                 <= unqueued_bytes_max(frontend) / 4 * 3
     }
 
@@ -193,13 +193,17 @@ impl Admitted {
 /// Grows a permit of the unqueued pool. The last eighth of that pool is reserved for callers that use little of it, so
 /// that an overload leads to rejections only for the client that causes it.
 fn grow(frontend: &Frontend, permit: &mut MemoryPermit, bytes: usize) -> Result<(), Status> {
-    let Some(more @ 1..) = bytes.checked_sub(permit.bytes()) else { return Ok(()) };
+    let Some(additional @ 1..) = bytes.checked_sub(permit.bytes()) else { return Ok(()) };
     let pool = &frontend.memory.unqueued;
     let used = pool.used(permit.caller());
-    let largest = frontend.config.message_limit();
-    let all = unqueued_bytes_max(frontend);
-    let allowed = if used.by_caller + more <= largest { all } else { all - all / 8 };
-    if used.total + more > allowed {
+    let message_limit = frontend.config.message_limit();
+    let max_bytes = unqueued_bytes_max(frontend);
+    let allowed = if used.by_caller + additional <= message_limit {
+        max_bytes
+    } else {
+        max_bytes - max_bytes / 8
+    };
+    if used.total + additional > allowed {
         return Err(too_many_requests());
     }
     permit.resize(bytes);

@@ -69,16 +69,16 @@ pub struct ConnectionInfo {
 
 /// Waits until the server stops.
 pub(super) async fn stopped(connection: ConnectionRef) {
-    let mut own = connection.stop.clone();
+    let mut receiver = connection.stop.clone();
     // An error means that the server has stopped already.
-    let _ = own.wait_for(|stop| *stop).await;
+    let _ = receiver.wait_for(|stop| *stop).await;
 }
 
 /// A gRPC call in progress.
 pub(super) struct Call {
     pub(super) frontend: Arc<Frontend>,
     pub(super) connection: ConnectionRef,
-    pub(super) origin: CallContext,
+    pub(super) context: CallContext,
     pub(super) method: Method,
     pub(super) encoding: Encoding,
     /// The client's deadline.
@@ -100,7 +100,7 @@ impl Call {
         {
             let name = || member.authorizer.caller(credentials).ok().map(|user| user.username);
             let user = || name().filter(|name| !name.is_empty());
-            self.origin.caller = self.connection.origins.caller(credentials, user);
+            self.context.caller = self.connection.origins.caller(credentials, user);
         }
         self
     }
@@ -117,9 +117,9 @@ impl Call {
         F: Future<Output = Result<Framed, Status>> + 'static,
     {
         let method = self.method;
-        self.unary_bytes(request, move |api, origin, body| async move {
+        self.unary_bytes(request, move |api, context, body| async move {
             let (message, body) = decode(method, body)?;
-            handler(api, origin, message, body).await
+            handler(api, context, message, body).await
         })
     }
 
@@ -149,7 +149,7 @@ impl Call {
     {
         // The message stays charged to the memory budget until the response is ready, because it waits for admission
         // and for apply.
-        let (body, origin, _intake) = self.read_unary_body(reader).await?;
+        let (body, context, _memory) = self.read_unary_body(reader).await?;
         let mut api = match self.frontend.try_serving().filter(|api| !redirect::applies(self, api))
         {
             Some(api) => api,
@@ -159,7 +159,7 @@ impl Call {
         let request = PendingRequest::begin(body.clone());
         let result = loop {
             let run = api.run;
-            match handler.clone()(api, origin, body.clone()).await {
+            match handler.clone()(api, context, body.clone()).await {
                 Err(_) if self.frontend.has_restarted(run) && is_repeatable(self.method, &body) => {
                     api = Box::pin(self.admit(&body)).await?;
                 }
@@ -190,8 +190,8 @@ impl Call {
     /// Compresses a response on the read pool, and charges it to the `unsent` memory pool in the meantime. The caller
     /// boxes this future to keep the futures of other calls small.
     async fn compress(&self, message: Framed) -> Result<Framed, Status> {
-        let _unsent = self.frontend.memory.unsent.force_acquire(self.origin.caller, message.len());
-        on_read_pool(self.origin.caller, move || message.gzip()).await
+        let _unsent = self.frontend.memory.unsent.force_acquire(self.context.caller, message.len());
+        on_read_pool(self.context.caller, move || message.gzip()).await
     }
 
     /// Returns the error `status`. If the error is "no space", first waits until the NOSPACE alarm is raised, so that
@@ -212,9 +212,9 @@ impl Call {
     ) -> Result<Framed, Status> {
         let method = self.method;
         let remote = self.connection.remote;
-        if let Some((took, asked)) = request.slower_than(self.frontend.config.slow_request_time()) {
+        if let Some((took, body)) = request.slower_than(self.frontend.config.slow_request_time()) {
             let member = &*self.frontend.latest().member;
-            SlowRequest { member, method, remote, request: asked, took, result: &result }.report();
+            SlowRequest { member, method, remote, request: body, took, result: &result }.report();
         }
         self.guard.on_response(&result);
         result
@@ -226,8 +226,8 @@ impl Call {
         work: impl Future<Output = Result<T, Status>>,
     ) -> impl Future<Output = Result<T, Status>> {
         // Use a combinator, because an async block would store `work` twice and double the future's size.
-        let within = deadlines::with_deadline(self.deadline, work);
-        within.map(|result| result.unwrap_or_else(|_| Err(grpc::deadline_exceeded())))
+        let timed = deadlines::with_deadline(self.deadline, work);
+        timed.map(|result| result.unwrap_or_else(|_| Err(grpc::deadline_exceeded())))
     }
 
     /// Reads the only message of a call with a streaming response.
@@ -236,12 +236,12 @@ impl Call {
         request: Request<GrpcRequestBody>,
     ) -> Result<M, Status> {
         let mut reader = self.reader(request);
-        let body = intake::next(&self.frontend, self.origin, &mut reader)
+        let body = intake::next(&self.frontend, self.context, &mut reader)
             .await?
             .ok_or_else(|| Status::internal("unexpected EOF"))?;
         self.guard.on_request(&body);
         let message = decode_streamed(self.method, body.clone())?;
-        if intake::next(&self.frontend, self.origin, &mut reader).await?.is_some() {
+        if intake::next(&self.frontend, self.context, &mut reader).await?.is_some() {
             return Err(Status::internal(
                 "cardinality violation: received multiple request messages for \
                  non-client-streaming RPC",
@@ -256,10 +256,10 @@ impl Call {
         &self,
         mut reader: MessageReader,
     ) -> Result<(Bytes, CallContext, RequestMemory), Status> {
-        let mut intake = RequestMemory::default();
-        let mut origin = self.origin;
-        let next = reader.next_with_capacity(|cx, arrival| {
-            intake.poll(cx, &self.frontend, &mut origin, intake::is_queued(self.method), arrival)
+        let mut memory = RequestMemory::default();
+        let mut context = self.context;
+        let next = reader.next_with_capacity(|cx, progress| {
+            memory.poll(cx, &self.frontend, &mut context, intake::is_queued(self.method), progress)
         });
         let body = match next.await {
             Ok(Some(body)) => body,
@@ -269,7 +269,7 @@ impl Call {
             Err(status) => return Err(status),
         };
         self.guard.on_request(&body);
-        Ok((body, origin, intake))
+        Ok((body, context, memory))
     }
 
     pub(super) fn reader(&self, request: Request<GrpcRequestBody>) -> MessageReader {
@@ -284,7 +284,7 @@ impl Call {
                 self.guard.finish(Code::Ok);
                 let message = match message {
                     Framed::Whole(bytes) => {
-                        self.frontend.memory.count_unsent(self.origin.caller, bytes).into()
+                        self.frontend.memory.count_unsent(self.context.caller, bytes).into()
                     }
                     // A large message already holds a memory permit.
                     large @ Framed::Large(_) => large,
@@ -358,8 +358,8 @@ pub(super) fn decode_streamed<M: Message + Default>(
 /// original bytes.
 pub(super) fn rewrite_like_etcd(method: Method, body: &[u8]) -> Result<Bytes, Malformed> {
     // The health service is not etcd's, and none of its messages are in the schema.
-    let known = Schema::get().method(method.path()).ok_or(Malformed::Wire)?;
-    as_go::rewrite(known.input, body)
+    let descriptor = Schema::get().method(method.path()).ok_or(Malformed::Wire)?;
+    as_go::rewrite(descriptor.input, body)
 }
 
 /// The status for a malformed message, with the text of etcd's gRPC library.

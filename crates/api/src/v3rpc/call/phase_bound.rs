@@ -23,8 +23,8 @@ pub(crate) fn end_when(
     let frontend = Arc::clone(frontend);
     response.map(|body| match body {
         Body::Stream(source) => {
-            let lost = Box::pin(async move { frontend.wait_for_phase(matches).await });
-            Body::Stream(Box::pin(PhaseBoundStream { source, lost, error, ended: false }))
+            let phase_reached = Box::pin(async move { frontend.wait_for_phase(matches).await });
+            Body::Stream(Box::pin(PhaseBoundStream { source, phase_reached, error, ended: false }))
         }
         other => other,
     })
@@ -32,7 +32,7 @@ pub(crate) fn end_when(
 
 struct PhaseBoundStream {
     source: Pin<Box<dyn ChunkSource>>,
-    lost: Pin<Box<dyn Future<Output = ()> + Send>>,
+    phase_reached: Pin<Box<dyn Future<Output = ()> + Send>>,
     error: Error,
     ended: bool,
 }
@@ -45,7 +45,7 @@ impl ChunkSource for PhaseBoundStream {
         if self.ended {
             return Poll::Ready(None);
         }
-        if !self.source.is_inside_message() && self.lost.as_mut().poll(cx).is_ready() {
+        if !self.source.is_inside_message() && self.phase_reached.as_mut().poll(cx).is_ready() {
             self.ended = true;
             return Poll::Ready(Some(Err(self.error.into())));
         }

@@ -67,7 +67,7 @@ pub(in crate::v3rpc) enum Client {
 
 impl Client {
     pub(in crate::v3rpc) fn new(
-        head: &GrpcHeaders<'_>,
+        headers: &GrpcHeaders<'_>,
         method: Method,
         request: &Request<GrpcRequestBody>,
     ) -> Self {
@@ -75,7 +75,7 @@ impl Client {
             Method::HealthCheck if request.headers().contains_key(FITNESS_PROBE) => Self::Probe,
             _ if is_about_this_member(method) => Self::Other,
             _ if matches!(request.body(), GrpcRequestBody::Gateway(_)) => Self::Gateway,
-            _ if head.client_version.is_some() && !head.through_gateway => Self::Go,
+            _ if headers.client_version.is_some() && !headers.through_gateway => Self::Go,
             _ => Self::Other,
         }
     }
@@ -114,7 +114,7 @@ impl Redirects {
             _ if api.member.config.has(Gate::RedirectClients) => HANDSHAKE_DELAY,
             _ => return,
         };
-        let _ = timeout(delay, lifecycle.wait_for(|it| !it.is_unfit())).await;
+        let _ = timeout(delay, lifecycle.wait_for(|phase| !phase.is_unfit())).await;
     }
 
     /// Completes when the connection should be sent GOAWAY.
@@ -124,10 +124,11 @@ impl Redirects {
         }
         // Boxed to keep idle connections small.
         Box::pin(async {
-            let hides = |api: Arc<Api>| async move { api.member.lifecycle.hides_again().await };
+            let hides_again =
+                |api: Arc<Api>| async move { api.member.lifecycle.hides_again().await };
             tokio::select! {
                 () = self.closing() => {}
-                Ok(()) = frontend.across_restarts(hides) => self.close(),
+                Ok(()) = frontend.across_restarts(hides_again) => self.close(),
             }
         })
         .await;
@@ -226,14 +227,14 @@ pub(super) fn on_failure(call: &Call, status: &Status, response: &mut Response<B
     if (is_stream || !is_go) && status.message() == Error::Redirect.status().1 {
         response.extensions_mut().insert(RefusedStream);
     }
-    let may_send_away = || {
+    let may_send_goaway = || {
         call.has_foreign_token
             || member.auth.is_enabled() && member.config.has(Gate::RedirectClients)
     };
     if is_go
         && call.method == LeaseKeepAlive
         && member.lifecycle.phase().is_unfit()
-        && may_send_away()
+        && may_send_goaway()
     {
         *call.frontend.last_goaway.lock() = Some(Instant::now());
         call.connection.redirects.close();
@@ -298,11 +299,11 @@ pub(in crate::v3rpc) fn watch_move(call: &Call, stream: &Arc<Stream>) -> Option<
     }))
 }
 
-/// Waits until `matches` has held continuously for `lasting`.
-async fn until_lasting(frontend: &Frontend, matches: fn(Phase) -> bool, lasting: Duration) {
+/// Waits until `matches` has held continuously for `duration`.
+async fn until_lasting(frontend: &Frontend, matches: fn(Phase) -> bool, duration: Duration) {
     loop {
         frontend.wait_for_phase(matches).await;
-        if timeout(lasting, frontend.wait_for_phase(|phase| !matches(phase))).await.is_err() {
+        if timeout(duration, frontend.wait_for_phase(|phase| !matches(phase))).await.is_err() {
             return;
         }
     }
@@ -324,7 +325,7 @@ async fn wait_until_published(call: &Call) -> Result<(), Status> {
     if call.frontend.latest().member.lifecycle.is_published() {
         return Ok(());
     }
-    let is_sent_away = async {
+    let goaway_sent = async {
         call.connection.redirects.closing().await;
         // The client must receive the GOAWAY before the error, or it could retry the call on this connection.
         sleep(HOLD).await;
@@ -335,7 +336,7 @@ async fn wait_until_published(call: &Call) -> Result<(), Status> {
             biased;
             () = call.frontend.wait_for_phase(Phase::is_published) => Ok(()),
             () = stopped(Rc::clone(&call.connection)) => Err(Error::Stopped.into()),
-            () = is_sent_away, if call.client != Client::Gateway => Err(Error::Redirect.into()),
+            () = goaway_sent, if call.client != Client::Gateway => Err(Error::Redirect.into()),
         }
     })
     .await

@@ -21,12 +21,14 @@ use etched_net::grpc::{Framed, Method, PREFIX_LEN};
 
 thread_local! {
     /// The requests in progress on this network thread. Storing them here keeps the futures of the calls small.
-    static IN_FLIGHT: RefCell<InFlightRequests> = const { RefCell::new(InFlightRequests { all: Vec::new(), free: Vec::new() }) };
+    static IN_FLIGHT: RefCell<InFlightRequests> = const {
+        RefCell::new(InFlightRequests { requests: Vec::new(), free: Vec::new() })
+    };
 }
 
 /// The requests and their start times.
 struct InFlightRequests {
-    all: Vec<Option<(Instant, Bytes)>>,
+    requests: Vec<Option<(Instant, Bytes)>>,
     free: Vec<u32>,
 }
 
@@ -37,13 +39,14 @@ pub(crate) struct PendingRequest {
 }
 
 impl PendingRequest {
-    pub(crate) fn begin(asked: Bytes) -> Self {
+    pub(crate) fn begin(request: Bytes) -> Self {
         let slot = IN_FLIGHT.with_borrow_mut(|slots| {
             let slot = slots.free.pop().unwrap_or_else(|| {
-                slots.all.push(None);
-                u32::try_from(slots.all.len() - 1).expect("memory ends before")
+                slots.requests.push(None);
+                u32::try_from(slots.requests.len() - 1)
+                    .expect("fewer than 2^32 requests are in flight")
             });
-            slots.all[slot as usize] = Some((Instant::now(), asked));
+            slots.requests[slot as usize] = Some((Instant::now(), request));
             slot
         });
         Self { slot, _thread: PhantomData }
@@ -52,9 +55,9 @@ impl PendingRequest {
     /// If the request has taken longer than `slow_request_time`, returns its duration and its message.
     pub(crate) fn slower_than(&self, slow_request_time: Duration) -> Option<(Duration, Bytes)> {
         IN_FLIGHT.with_borrow(|slots| {
-            let (began, asked) = slots.all[self.slot as usize].as_ref()?;
+            let (began, request) = slots.requests[self.slot as usize].as_ref()?;
             let took = began.elapsed();
-            (took > slow_request_time).then(|| (took, asked.clone()))
+            (took > slow_request_time).then(|| (took, request.clone()))
         })
     }
 }
@@ -64,7 +67,7 @@ impl Drop for PendingRequest {
         // Thread-locals may already be destroyed if the thread is exiting.
         let _ = IN_FLIGHT.try_with(|slots| {
             let mut slots = slots.borrow_mut();
-            slots.all[self.slot as usize] = None;
+            slots.requests[self.slot as usize] = None;
             slots.free.push(self.slot);
         });
     }
@@ -116,8 +119,8 @@ impl SlowRequest<'_> {
         let response = match self.result {
             Ok(response) => {
                 // As in etcd, the logged size counts the header's revision, but not the other header fields.
-                let filled = self.member.raft.header(0).encoded_len();
-                let size = (response.len() - PREFIX_LEN).saturating_sub(filled);
+                let header_bytes = self.member.raft.header(0).encoded_len();
+                let size = (response.len() - PREFIX_LEN).saturating_sub(header_bytes);
                 format!("{}size:{size}", self.format_range_counts())
             }
             Err(_) => String::new(),
@@ -136,19 +139,19 @@ impl SlowRequest<'_> {
     }
 
     fn report_request(&self) {
-        let extent = self.stats();
+        let stats = self.stats();
         let method = self.method;
         let remote = self.remote.map(|remote| remote.to_string());
-        let is_counted = extent.request_count >= 0;
+        let has_stats = stats.request_count >= 0;
         tracing::warn!(
             "time spent" = ?self.took,
             remote = remote.unwrap_or_default(),
             "response type" = %format!("/{}", method.path()),
-            "request count" = extent.request_count,
-            "request size" = extent.request_bytes,
-            "response count" = extent.response_count,
-            "response size" = extent.response_bytes,
-            "request content" = if is_counted { self.content() } else { String::new() },
+            "request count" = stats.request_count,
+            "request size" = stats.request_bytes,
+            "response count" = stats.response_count,
+            "response size" = stats.response_bytes,
+            "request content" = if has_stats { self.content() } else { String::new() },
             "request stats"
         );
     }
@@ -171,7 +174,7 @@ impl SlowRequest<'_> {
             return count(&pb::RangeResponse::decode(response).unwrap_or_default()) + " ";
         }
         let response = pb::TxnResponse::decode(response).unwrap_or_default();
-        let ranges = response.responses.iter().filter_map(|one| match &one.response {
+        let ranges = response.responses.iter().filter_map(|op| match &op.response {
             Some(pb::response_op::Response::ResponseRange(range)) => Some(count(range)),
             _ => None,
         });
@@ -180,23 +183,23 @@ impl SlowRequest<'_> {
 
     fn stats(&self) -> RequestStats {
         let bytes = |length: usize| i64::try_from(length).unwrap_or(i64::MAX);
-        let asked_bytes = bytes(self.request.len());
+        let request_bytes = bytes(self.request.len());
         let response = self.response_body();
-        let answered_bytes =
+        let response_bytes =
             self.result.as_ref().map_or(0, |response| bytes(response.len() - PREFIX_LEN));
-        let extent = |asked, answered| RequestStats {
-            request_count: asked,
-            request_bytes: asked_bytes,
-            response_count: answered,
-            response_bytes: answered_bytes,
+        let with_counts = |request_count, response_count| RequestStats {
+            request_count,
+            request_bytes,
+            response_count,
+            response_bytes,
         };
         match self.method {
-            Method::Range => extent(0, self.range_count(response)),
-            Method::Put => extent(1, 0),
+            Method::Range => with_counts(0, self.range_count(response)),
+            Method::Put => with_counts(1, 0),
             Method::DeleteRange => {
                 let response =
                     response.and_then(|bytes| pb::DeleteRangeResponse::decode(bytes).ok());
-                extent(0, response.map_or(0, |response| response.deleted))
+                with_counts(0, response.map_or(0, |response| response.deleted))
             }
             Method::Txn => {
                 let request = pb::TxnRequest::decode(self.request.clone()).unwrap_or_default();
@@ -206,7 +209,10 @@ impl SlowRequest<'_> {
                     false => request.failure,
                 };
                 let size = operations.iter().map(prost::Message::encoded_len).sum();
-                RequestStats { request_bytes: bytes(size), ..extent(bytes(operations.len()), 0) }
+                RequestStats {
+                    request_bytes: bytes(size),
+                    ..with_counts(bytes(operations.len()), 0)
+                }
             }
             _ => NO_STATS,
         }

@@ -13,15 +13,15 @@ use etched_net::grpc::{Body, ChunkSource};
 
 /// Runs `serve` within the span of `call`. The span ends when the response is complete or the client disconnects.
 pub(crate) fn run(call: spans::Call, serve: impl FnOnce() -> ResponseFuture) -> ResponseFuture {
-    let answering = call.scope(serve);
+    let future = call.scope(serve);
     Box::pin(async move {
-        let response = call.clone().instrument(answering).await;
+        let response = call.clone().instrument(future).await;
         let (head, body) = response.into_parts();
         let body = match body {
             Body::Stream(source) => Body::Stream(Box::pin(Traced { source, call })),
-            whole => {
+            unary => {
                 record_status(&call, Status::from_header_map(&head.headers).as_ref());
-                whole
+                unary
             }
         };
         Response::from_parts(head, body)
@@ -51,15 +51,14 @@ impl ChunkSource for Traced {
 }
 
 /// Records the call's final status in its span, after the whole response has been sent.
-fn record_status(call: &spans::Call, refused: Option<&Status>) {
-    let code = refused.map_or(Code::Ok, Status::code);
-    let error =
-        refused.filter(|_| is_servers_fault(code)).map(|status| status.message().to_owned());
+fn record_status(call: &spans::Call, failure: Option<&Status>) {
+    let code = failure.map_or(Code::Ok, Status::code);
+    let error = failure.filter(|_| is_server_error(code)).map(|status| status.message().to_owned());
     call.record_outcome(name(code), error);
 }
 
 /// Whether a status code counts as an error of the server, by OpenTelemetry's conventions for gRPC.
-const fn is_servers_fault(code: Code) -> bool {
+const fn is_server_error(code: Code) -> bool {
     matches!(
         code,
         Code::Unknown

@@ -27,20 +27,20 @@ type ChunkResult = Result<Bytes, Status>;
 
 /// The sending half, for the task that produces the response.
 pub(crate) struct Sender {
-    pieces: mpsc::Sender<ChunkResult>,
+    chunks: mpsc::Sender<ChunkResult>,
     senders: Weak<()>,
     pool_bytes: usize,
 }
 
 /// The receiving half, for the connection.
 pub(crate) struct Receiver {
-    pieces: mpsc::Receiver<ChunkResult>,
-    _counted: Arc<()>,
+    chunks: mpsc::Receiver<ChunkResult>,
+    _sender_count: Arc<()>,
 }
 
 impl Receiver {
     pub(crate) fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Option<ChunkResult>> {
-        self.pieces.poll_recv(cx)
+        self.chunks.poll_recv(cx)
     }
 }
 
@@ -57,12 +57,12 @@ impl Sender {
     /// Waits until the client can accept a chunk. The caller must not hold a memory permit that other requests may wait
     /// for.
     pub(crate) async fn ready(&self) -> Result<(), Status> {
-        self.pieces.reserve().await.map(drop).map_err(|_| cancelled())
+        self.chunks.reserve().await.map(drop).map_err(|_| cancelled())
     }
 
     /// Sends a chunk. Like [`Self::ready`], this waits until the client can accept one.
-    pub(crate) async fn send(&self, piece: Bytes) -> Result<(), Status> {
-        self.pieces.send(Ok(piece)).await.map_err(|_| cancelled())
+    pub(crate) async fn send(&self, chunk: Bytes) -> Result<(), Status> {
+        self.chunks.send(Ok(chunk)).await.map_err(|_| cancelled())
     }
 
     /// Sends `data` until it is empty or the permit must be released. The permit must be released if other requests are
@@ -85,7 +85,7 @@ impl Sender {
         should_stop: impl Fn(u32) -> bool,
     ) -> Result<(), Status> {
         while !data.is_empty() {
-            let mut reserve = pin!(self.pieces.reserve());
+            let mut reserve = pin!(self.chunks.reserve());
             let mut ticks = 0;
             let permit = loop {
                 if should_stop(ticks) {
@@ -109,20 +109,20 @@ pub(crate) fn spawn<F>(memory: &Memory, sending: impl FnOnce(Sender) -> F) -> Re
 where
     F: Future<Output = Result<(), Status>> + 'static,
 {
-    let (to, pieces) = mpsc::channel(1);
+    let (sender, chunks) = mpsc::channel(1);
     let senders = Arc::downgrade(&memory.senders);
     let pool_bytes = memory.reads.bytes;
-    let sending = sending(Sender { pieces: to.clone(), senders, pool_bytes });
+    let sending = sending(Sender { chunks: sender.clone(), senders, pool_bytes });
     tokio::task::spawn_local(async move {
         tokio::select! {
             sent = sending => if let Err(status) = sent {
                 // The client may be gone.
-                let _ = to.send(Err(status)).await;
+                let _ = sender.send(Err(status)).await;
             },
-            () = to.closed() => {}
+            () = sender.closed() => {}
         }
     });
-    Receiver { pieces, _counted: Arc::clone(&memory.senders) }
+    Receiver { chunks, _sender_count: Arc::clone(&memory.senders) }
 }
 
 /// Builds a message from the chunks that `sending` produces. An error before the first chunk becomes the status of the
@@ -135,20 +135,20 @@ pub(crate) async fn message<F>(
 where
     F: Future<Output = Result<(), Status>> + 'static,
 {
-    let mut pieces = spawn(memory, sending);
-    match pieces.pieces.recv().await {
-        Some(first) => {
-            first.map(|first| Framed::chunked(first, |left| RemainingChunks { pieces, left }))
-        }
+    let mut receiver = spawn(memory, sending);
+    match receiver.chunks.recv().await {
+        Some(first) => first.map(|first| {
+            Framed::chunked(first, |remaining| RemainingChunks { chunks: receiver, remaining })
+        }),
         None => Err(Error::Stopped.into()),
     }
 }
 
 /// The chunks of a message that follow the first chunk.
 struct RemainingChunks {
-    pieces: Receiver,
+    chunks: Receiver,
     /// Number of bytes still to send. If the stream ends early, it ends with an error.
-    left: usize,
+    remaining: usize,
 }
 
 impl ChunkSource for RemainingChunks {
@@ -156,13 +156,13 @@ impl ChunkSource for RemainingChunks {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Bytes, Status>>> {
-        if self.left == 0 {
+        if self.remaining == 0 {
             return Poll::Ready(None);
         }
-        let piece = std::task::ready!(self.pieces.poll_recv(cx));
-        let piece = piece.unwrap_or_else(|| Err(Error::Stopped.into()));
-        self.left = self.left.saturating_sub(piece.as_ref().map_or(0, Bytes::len));
-        Poll::Ready(Some(piece))
+        let chunk = std::task::ready!(self.chunks.poll_recv(cx));
+        let chunk = chunk.unwrap_or_else(|| Err(Error::Stopped.into()));
+        self.remaining = self.remaining.saturating_sub(chunk.as_ref().map_or(0, Bytes::len));
+        Poll::Ready(Some(chunk))
     }
 }
 
@@ -186,7 +186,7 @@ mod tests {
     fn run(test: impl Future<Output = ()>) {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().start_paused(true).build();
-        LocalSet::new().block_on(&runtime.expect("a runtime"), test);
+        LocalSet::new().block_on(&runtime.expect("the runtime starts"), test);
     }
 
     fn prefix(length: u8) -> Bytes {
@@ -201,21 +201,21 @@ mod tests {
     fn slow_client_keeps_its_memory_permit_only_while_uncontended() {
         run(async {
             let pool = MemoryPool::new(1);
-            let (pieces, from) = mpsc::channel(1);
-            let to = Sender { pieces, senders: Weak::new(), pool_bytes: 0 };
+            let (chunks, receiver) = mpsc::channel(1);
+            let sender = Sender { chunks, senders: Weak::new(), pool_bytes: 0 };
             let permit = pool.acquire(CALLER, 1).await;
             let mut data = Bytes::from(vec![0; 3 * SMALL_BYTES]);
             let sending =
-                tokio::time::timeout(2 * PERMIT_TTL, to.send_with_permit(&mut data, &permit));
-            assert!(sending.await.is_err(), "nobody waits");
+                tokio::time::timeout(2 * PERMIT_TTL, sender.send_with_permit(&mut data, &permit));
+            assert!(sending.await.is_err(), "the send continues while the pool has no waiters");
             let mut other = pin!(pool.acquire(CALLER, 1));
             assert!(tokio::time::timeout(POLL_INTERVAL, other.as_mut()).await.is_err());
-            to.send_with_permit(&mut data, &permit).await.expect("a client");
+            sender.send_with_permit(&mut data, &permit).await.expect("the client is connected");
             assert_eq!(data.len(), 2 * SMALL_BYTES);
             drop(permit);
             other.await;
-            drop(from);
-            assert!(to.ready().await.is_err(), "the client has gone");
+            drop(receiver);
+            assert!(sender.ready().await.is_err(), "the client has disconnected");
         });
     }
 
@@ -223,16 +223,23 @@ mod tests {
     fn truncated_message_is_an_error() {
         run(async {
             let memory = Memory::new(etched_system::Budgets::default());
-            let response = message(&memory, |to| async move {
-                to.send(prefix(3)).await?;
-                to.send(Bytes::from_static(&[1, 2])).await
+            let response = message(&memory, |sender| async move {
+                sender.send(prefix(3)).await?;
+                sender.send(Bytes::from_static(&[1, 2])).await
             });
-            let (_, rest) = response.await.expect("it begins well").into_parts();
-            let mut rest = rest.expect("more to come");
-            assert_eq!(next(&mut rest).await.expect("two bytes").expect("two bytes").len(), 2);
-            assert!(next(&mut rest).await.expect("not the end").is_err());
-            let refused = message(&memory, |_| async { Err(Status::data_loss("broken")) }).await;
-            assert_eq!(refused.err().map(|status| status.code()), Some(tonic::Code::DataLoss));
+            let (_, rest) = response.await.expect("the first chunk is sent").into_parts();
+            let mut rest = rest.expect("more chunks follow");
+            assert_eq!(
+                next(&mut rest)
+                    .await
+                    .expect("the second chunk arrives")
+                    .expect("the second chunk arrives")
+                    .len(),
+                2
+            );
+            assert!(next(&mut rest).await.expect("an error follows").is_err());
+            let failed = message(&memory, |_| async { Err(Status::data_loss("broken")) }).await;
+            assert_eq!(failed.err().map(|status| status.code()), Some(tonic::Code::DataLoss));
         });
     }
 
@@ -242,12 +249,12 @@ mod tests {
             let alive = Arc::new(());
             let held = Arc::clone(&alive);
             let memory = Memory::new(etched_system::Budgets::default());
-            let response = message(&memory, |to| async move {
+            let response = message(&memory, |sender| async move {
                 let _held = held;
-                to.send(prefix(9)).await?;
+                sender.send(prefix(9)).await?;
                 std::future::pending().await
             });
-            drop(response.await.expect("it begins well"));
+            drop(response.await.expect("the first chunk is sent"));
             while Arc::strong_count(&alive) > 1 {
                 tokio::task::yield_now().await;
             }

@@ -36,12 +36,12 @@ pub(crate) struct Estimate {
 }
 
 impl Estimate {
-    fn combine(self, other: Self, amount: fn(usize, usize) -> usize) -> Self {
+    fn combine(self, other: Self, merge: fn(usize, usize) -> usize) -> Self {
         Self {
-            work: amount(self.work, other.work),
-            response_bytes: amount(self.response_bytes, other.response_bytes),
+            work: merge(self.work, other.work),
+            response_bytes: merge(self.response_bytes, other.response_bytes),
             is_rough: self.is_rough || other.is_rough,
-            values_max: saturating_u16(amount(self.values_max.into(), other.values_max.into())),
+            values_max: saturating_u16(merge(self.values_max.into(), other.values_max.into())),
         }
     }
 
@@ -143,13 +143,13 @@ impl<'a> Estimator<'a> {
         };
         // A read at an old revision or with filters may take a long time even if it returns only a few keys.
         let is_plain = pb::RangeRequest { serializable: false, ..in_key_order.clone() } == plain;
-        let (request, looks_at) = match self.budget {
+        let (request, scan_limit) = match self.budget {
             Some((keys, _)) if !range.range_end.is_empty() => (plain, limit.min(keys.max(1))),
             _ => (in_key_order, limit),
         };
         let is_guess = self.budget.is_some() && !is_plain && !range.range_end.is_empty();
-        let RangeMeasurement { count, bytes } = self.measure(request, looks_at);
-        let measured = count.min(looks_at);
+        let RangeMeasurement { count, bytes } = self.measure(request, scan_limit);
+        let measured = count.min(scan_limit);
         let returned = count.min(limit);
         let bytes = (bytes as u128 * returned as u128 / measured.max(1) as u128) as usize;
         let is_sorted = range.sort_order != 0 || range.sort_target != 0;

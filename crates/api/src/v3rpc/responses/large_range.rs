@@ -25,9 +25,9 @@ use etched_proto::raw::{RawRangeResponse, Wire};
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::buffered_response;
 use super::chunked::{self, Sender};
 use super::reply::{check_length, read_error};
-use super::whole_response;
 use crate::state::Api;
 use crate::state::memory::{LARGE_BYTES, MemoryPermit, PERMIT_TTL, POLL_INTERVAL};
 use crate::v3rpc::read_pool::on_read_pool_with_cost;
@@ -46,7 +46,7 @@ const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The first window cannot be read, or the response exceeds the maximum message size.
 pub(crate) async fn stream_in_chunks(
     api: Arc<Api>,
-    origin: CallContext,
+    context: CallContext,
     range: LargeRange,
     revision: i64,
 ) -> Result<Framed, Status> {
@@ -65,8 +65,8 @@ pub(crate) async fn stream_in_chunks(
     tail.write(&mut end);
     let mut response = WindowedRange {
         api: Arc::clone(&api),
-        caller: origin.caller,
-        left: range.bytes(),
+        caller: context.caller,
+        remaining: range.bytes(),
         range: Arc::new(range),
         sent: 0,
         window_max: usize::MAX,
@@ -75,11 +75,12 @@ pub(crate) async fn stream_in_chunks(
     };
     let start = start.freeze();
     let end = end.freeze();
-    if origin.compresses {
+    if context.compresses {
         let (message, permit) = response.compress(start, end).await?;
-        return whole_response::send_message(api, permit, message).await;
+        return buffered_response::send_message(api, permit, message).await;
     }
-    chunked::message(&api.memory, |to| async move { response.send(&to, start, end).await }).await
+    chunked::message(&api.memory, |sender| async move { response.send(&sender, start, end).await })
+        .await
 }
 
 struct WindowedRange {
@@ -87,8 +88,8 @@ struct WindowedRange {
     caller: CallerId,
     range: Arc<LargeRange>,
     /// Number of response bytes from the current position of `range` to its end.
-    left: usize,
-    /// How many of the `left` bytes are already sent.
+    remaining: usize,
+    /// How many of the `remaining` bytes are already sent.
     sent: usize,
     /// The largest window that the client is expected to read in time.
     window_max: usize,
@@ -98,30 +99,31 @@ struct WindowedRange {
 }
 
 impl WindowedRange {
-    async fn send(&mut self, to: &Sender, start: Bytes, end: Bytes) -> Result<(), Status> {
+    async fn send(&mut self, sender: &Sender, start: Bytes, end: Bytes) -> Result<(), Status> {
         let mut start = Some(start);
         while !self.range.is_done() {
-            let (window, permit) = self.read(to).await?;
+            let (window, permit) = self.read(sender).await?;
             if let Some(start) = start.take() {
-                to.send(start).await?;
+                sender.send(start).await?;
             }
-            if !self.send_window(to, window, permit).await? {
+            if !self.send_window(sender, window, permit).await? {
                 // The window was discarded. Wait until the client resumes reading before loading the rest again.
-                self.wait_with_pin_timeout(to.ready()).await?;
+                self.wait_with_pin_timeout(sender.ready()).await?;
             }
         }
         self.range_mut().unpin();
-        to.send(end).await
+        sender.send(end).await
     }
 
     /// Builds the whole compressed message in memory, because its length must be sent first but is known only at the
     /// end.
     async fn compress(mut self, start: Bytes, end: Bytes) -> Result<(Bytes, MemoryPermit), Status> {
         let api = Arc::clone(&self.api);
-        let bytes = self.left.min(self.default_window_bytes());
+        let bytes = self.remaining.min(self.default_window_bytes());
         let caller = self.caller;
-        let mut permit =
-            self.wait_with_pin_timeout(api.memory.reads.acquire(caller, self.left + bytes)).await;
+        let mut permit = self
+            .wait_with_pin_timeout(api.memory.reads.acquire(caller, self.remaining + bytes))
+            .await;
         let mut gzip = GzipMessage::default().push(&start[PREFIX_LEN..])?;
         while !self.range.is_done() {
             self.unpin_if_expired();
@@ -145,22 +147,22 @@ impl WindowedRange {
     /// Sends the unsent part of a window. Returns false if the window had to be released.
     async fn send_window(
         &mut self,
-        to: &Sender,
+        sender: &Sender,
         mut window: Window,
         mut permit: MemoryPermit,
     ) -> Result<bool, Status> {
         // A single record may be larger than the window.
         permit.resize(window.blocks.iter().map(Bytes::len).sum());
         permit.set_ttl(PERMIT_TTL);
-        let mut at = 0;
+        let mut offset = 0;
         let sent_before = self.sent;
         for mut block in std::mem::take(&mut window.blocks) {
             let length = block.len();
-            block.advance(length.min(self.sent - at));
-            at += length;
+            block.advance(length.min(self.sent - offset));
+            offset += length;
             if !block.is_empty() {
-                self.wait_with_pin_timeout(to.send_with_permit(&mut block, &permit)).await?;
-                self.sent = at - block.len();
+                self.wait_with_pin_timeout(sender.send_with_permit(&mut block, &permit)).await?;
+                self.sent = offset - block.len();
             }
             if !block.is_empty() {
                 self.window_max = (self.sent - sent_before).max(LARGE_BYTES);
@@ -171,45 +173,49 @@ impl WindowedRange {
         if !permit.is_expired() {
             self.window_max = self.window_max.saturating_mul(2);
         }
-        self.left -= at;
-        self.sent -= at;
+        self.remaining -= offset;
+        self.sent -= offset;
         self.range_mut().advance(&window);
         Ok(true)
     }
 
     /// Reads the next window, and returns it with its memory permit.
-    async fn read(&mut self, to: &Sender) -> Result<(Window, MemoryPermit), Status> {
+    async fn read(&mut self, sender: &Sender) -> Result<(Window, MemoryPermit), Status> {
         let api = Arc::clone(&self.api);
         let pool = &api.memory.reads;
-        let most = self.left.min(self.window_max);
+        let max_bytes = self.remaining.min(self.window_max);
         loop {
             // Use smaller windows when many responses are in flight, unless that would cause extra reads.
-            let part =
-                if self.scattered { most } else { (to.fair_share_bytes() / 4).max(LARGE_BYTES) };
-            let usual = most.min(part).min(self.default_window_bytes());
-            let sizes = std::iter::successors(Some(most.min(pool.permit_bytes_max())), |size| {
-                Some(size / 2)
-            });
-            let mut sizes = sizes.take_while(|size| self.scattered && *size > usual);
+            let share = if self.scattered {
+                max_bytes
+            } else {
+                (sender.fair_share_bytes() / 4).max(LARGE_BYTES)
+            };
+            let default_size = max_bytes.min(share).min(self.default_window_bytes());
+            let sizes =
+                std::iter::successors(Some(max_bytes.min(pool.permit_bytes_max())), |size| {
+                    Some(size / 2)
+                });
+            let mut sizes = sizes.take_while(|size| self.scattered && *size > default_size);
             let permit = match sizes.find_map(|size| pool.try_acquire(self.caller, size)) {
                 Some(large) => large,
-                None => self.wait_with_pin_timeout(pool.acquire(self.caller, usual)).await,
+                None => self.wait_with_pin_timeout(pool.acquire(self.caller, default_size)).await,
             };
             // Accept scattered records if a larger window would not help, as is the case for the last window.
-            match self.window(self.scattered || usual == most, permit).await? {
+            match self.window(self.scattered || default_size == max_bytes, permit).await? {
                 (Some(window), permit) => return Ok((window, permit)),
                 (None, _) => self.scattered = true,
             }
         }
     }
 
-    /// Waits for `event`, and unpins the revision if [`PIN_TIMEOUT`] elapses in the meantime.
-    async fn wait_with_pin_timeout<T>(&mut self, event: impl Future<Output = T>) -> T {
-        let mut event = pin!(event);
+    /// Waits for `future`, and unpins the revision if [`PIN_TIMEOUT`] elapses in the meantime.
+    async fn wait_with_pin_timeout<T>(&mut self, future: impl Future<Output = T>) -> T {
+        let mut future = pin!(future);
         loop {
             self.unpin_if_expired();
-            if let Ok(event) = tokio::time::timeout(POLL_INTERVAL, event.as_mut()).await {
-                return event;
+            if let Ok(output) = tokio::time::timeout(POLL_INTERVAL, future.as_mut()).await {
+                return output;
             }
         }
     }
@@ -238,6 +244,6 @@ impl WindowedRange {
     }
 
     fn range_mut(&mut self) -> &mut LargeRange {
-        Arc::get_mut(&mut self.range).expect("nobody reads while a window is sent")
+        Arc::get_mut(&mut self.range).expect("no read task shares the range between windows")
     }
 }

@@ -30,14 +30,14 @@ pub(crate) fn check_length(length: usize) -> Result<(), Status> {
 /// The status for an apply result of the wrong type for its request. This indicates a bug in apply, and the request's
 /// outcome is unknown.
 pub(crate) fn mismatch() -> Status {
-    debug_assert!(false, "apply answered another request");
+    debug_assert!(false, "the apply response does not match the request");
     Status::internal("etched: the response type does not match the request")
 }
 
 /// The status of a failed read. If the store cannot be read, this also logs the error.
 pub(crate) fn read_error(error: etched_mvcc::Error) -> Status {
-    if let Some(refused) = Error::from_mvcc(&error) {
-        return refused.into();
+    if let Some(client_error) = Error::from_mvcc(&error) {
+        return client_error.into();
     }
     tracing::error!(error = %error, "the database cannot be read");
     Status::data_loss(error.to_string())

@@ -82,16 +82,16 @@ pub(crate) async fn run(
     mut responses: Sender,
     stopped: impl Future<Output = ()>,
 ) {
-    let to = responses.sender.clone();
-    let end = tokio::select! {
-        end = work(&mut responses) => end,
+    let sender = responses.sender.clone();
+    let result = tokio::select! {
+        result = work(&mut responses) => result,
         // The client is gone.
-        () = to.closed() => return,
+        () = sender.closed() => return,
         () = stopped => Err(Error::Stopped.into()),
     };
-    if let Err(status) = end {
+    if let Err(status) = result {
         // If the client has disconnected, it needs no status.
-        let _ = to.send(Err(status)).await;
+        let _ = sender.send(Err(status)).await;
     }
 }
 

@@ -34,7 +34,7 @@ type Header = Option<pb::ResponseHeader>;
 pub(crate) struct AuthService {
     pub(crate) member: Arc<MemberState>,
     pub(crate) writes: ProposalQueue,
-    pub(crate) origin: CallContext,
+    pub(crate) context: CallContext,
     pub(crate) credentials: Credentials,
     /// The request as the client encoded it, for the raft log.
     pub(crate) body: Bytes,
@@ -55,7 +55,7 @@ impl AuthService {
             // applied yet may have invalidated the token.
             self.member.authorizer.catch_up_for_proposal().await?;
         }
-        let outcome = self.writes.execute(self.origin, credentials, kind, body, 0).await?;
+        let outcome = self.writes.execute(self.context, credentials, kind, body, 0).await?;
         match outcome.result? {
             ApplyResponse::Auth(response) => {
                 Ok((Some(self.member.raft.header(outcome.revision)), *response))
@@ -113,9 +113,9 @@ impl Auth for AuthService {
                  grant readwrite",
             ));
         }
-        let field = RequestKind::AuthRoleGrantPermission;
+        let kind = RequestKind::AuthRoleGrantPermission;
         let outcome =
-            self.writes.execute(self.origin, &self.credentials, field, &self.body, 0).await?;
+            self.writes.execute(self.context, &self.credentials, kind, &self.body, 0).await?;
         outcome.result?;
         let header = Some(self.member.raft.header(outcome.revision));
         Ok(pb::AuthRoleGrantPermissionResponse { header }.into())
@@ -149,7 +149,7 @@ impl Auth for AuthService {
         let request = request.into_inner();
         self.member.reads.wait_for_linearizable_read().await?;
         loop {
-            let checked = match self.check_password(&request).await {
+            let checked_revision = match self.check_password(&request).await {
                 Ok(revision) => revision,
                 Err(error) => {
                     if error != Error::AuthNotEnabled {
@@ -176,7 +176,7 @@ impl Auth for AuthService {
                 return Err(Error::Stopped.into());
             }
             // The password may have changed between its verification and the issuing of the token.
-            if checked != self.member.auth.revision() {
+            if checked_revision != self.member.auth.revision() {
                 tracing::info!("revision when password checked became stale; retrying");
                 continue;
             }

@@ -71,34 +71,39 @@ pub(crate) async fn check(api: Arc<Api>, request: CheckRequest) -> Result<Framed
 }
 
 pub(crate) async fn list(api: Arc<Api>, _: HealthListRequest) -> Result<Framed, Status> {
-    let whole = CheckResponse { status: serving_status(api.member.lifecycle.phase()) };
-    let statuses = vec![ListEntry { service: String::new(), status: Some(whole) }];
+    let overall = CheckResponse { status: serving_status(api.member.lifecycle.phase()) };
+    let statuses = vec![ListEntry { service: String::new(), status: Some(overall) }];
     respond(&ListResponse { statuses })
 }
 
 /// Streams the current status, then each change. A slow client receives only the latest change.
 pub(crate) async fn watch(call: Call, request: Request<GrpcRequestBody>) -> Response<Body> {
-    let asked = call.with_deadline(call.read_single_message::<CheckRequest>(request)).await;
-    let known = match asked {
+    let request_result =
+        call.with_deadline(call.read_single_message::<CheckRequest>(request)).await;
+    let is_known_service = match request_result {
         Ok(request) => request.service.is_empty(),
         Err(status) => return call.finish(Err(status)),
     };
-    let (sender, states) = mpsc::channel(1);
+    let (sender, receiver) = mpsc::channel(1);
     let Call { frontend, connection, encoding, deadline, guard, .. } = call;
-    let watched = Arc::clone(&frontend);
+    let task_frontend = Arc::clone(&frontend);
     tokio::task::spawn_local(async move {
         tokio::select! {
             () = crate::v3rpc::call::stopped(connection) => {}
             () = sender.closed() => {}
-            () = send_status_changes(&sender, &watched, known) => {}
+            () = send_status_changes(&sender, &task_frontend, is_known_service) => {}
         }
     });
-    guard.stream(State { frontend, states }, encoding, deadline)
+    guard.stream(StatusStream { frontend, receiver }, encoding, deadline)
 }
 
 /// Sends each change of the state until the client leaves.
-async fn send_status_changes(sender: &mpsc::Sender<i32>, frontend: &Frontend, known: bool) {
-    let status = |phase| if known { serving_status(phase) } else { SERVICE_UNKNOWN };
+async fn send_status_changes(
+    sender: &mpsc::Sender<i32>,
+    frontend: &Frontend,
+    is_known_service: bool,
+) {
+    let status = |phase| if is_known_service { serving_status(phase) } else { SERVICE_UNKNOWN };
     let mut sent = None;
     loop {
         let Ok(permit) = sender.reserve().await else { return };
@@ -110,17 +115,17 @@ async fn send_status_changes(sender: &mpsc::Sender<i32>, frontend: &Frontend, kn
     }
 }
 
-struct State {
+struct StatusStream {
     frontend: Arc<Frontend>,
-    states: mpsc::Receiver<i32>,
+    receiver: mpsc::Receiver<i32>,
 }
 
-impl ChunkSource for State {
+impl ChunkSource for StatusStream {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Bytes, Status>>> {
-        if let Some(status) = ready!(self.states.poll_recv(cx)) {
+        if let Some(status) = ready!(self.receiver.poll_recv(cx)) {
             let message = frame(&CheckResponse { status }).into_bytes();
             self.frontend.record_sent(Method::HealthWatch, 1, message.len());
             return Poll::Ready(Some(Ok(message)));

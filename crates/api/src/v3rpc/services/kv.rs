@@ -28,10 +28,10 @@ use crate::state::memory::{LARGE_BYTES, SMALL_BYTES};
 use crate::state::{Api, Frontend};
 use crate::v3rpc::call::{malformed, rewrite_like_etcd};
 use crate::v3rpc::read_pool::{on_read_pool, on_read_pool_with_cost};
+use crate::v3rpc::responses::buffered_response::{self, Reservation, as_txn, check_size};
 use crate::v3rpc::responses::estimate::{Estimate, Estimator};
 use crate::v3rpc::responses::large_range::stream_in_chunks;
 use crate::v3rpc::responses::reply::{read_error, respond};
-use crate::v3rpc::responses::whole_response::{self, Reservation, as_txn, check_size};
 use etched_net::grpc::{Framed, Method};
 use etched_net::origin::{CallContext, CallerId};
 
@@ -46,7 +46,7 @@ const INLINE_TXN_BYTES_MAX: usize = 64 << 10;
 
 pub(crate) async fn range(
     api: Arc<Api>,
-    origin: CallContext,
+    context: CallContext,
     request: pb::RangeRequest,
     credentials: impl HasCredentials,
 ) -> Result<Framed, Status> {
@@ -68,13 +68,13 @@ pub(crate) async fn range(
     let started = Instant::now();
     let result = if is_small(&api.member.reader, &request)
         && !api.slow_reads.are_recent(started)
-        && let Some(small) = range_inline(&api, origin.caller, &request).transpose()
+        && let Some(small) = range_inline(&api, context.caller, &request).transpose()
     {
         api.slow_reads.record_with_cache(started, || api.member.reader.is_cold());
         small
     } else {
         // Boxed to keep the future of a small read small.
-        Box::pin(range_on_pool(Arc::clone(&api), origin, request)).await
+        Box::pin(range_on_pool(Arc::clone(&api), context, request)).await
     };
     let result =
         api.member.authorizer.check_auth_revision(auth_revision).map_err(Status::from).and(result);
@@ -101,19 +101,19 @@ async fn read_range_on_pool(
     caller: CallerId,
     request: pb::RangeRequest,
 ) -> Result<(pb::RangeRequest, RangeResult, i64), Status> {
-    let reading = Arc::clone(api);
+    let task_api = Arc::clone(api);
     on_read_pool(caller, move || {
         let started = Instant::now();
-        let most = reading.memory.unchunked_bytes_max(caller);
+        let max_bytes = task_api.memory.unchunked_bytes_max(caller);
         let (response, revision) =
-            reading.member.reader.range_bounded(&request, most).map_err(read_error)?;
+            task_api.member.reader.range_bounded(&request, max_bytes).map_err(read_error)?;
         // Record the duration only if the read was small enough to run on the network thread. The duration of a larger
         // read does not indicate whether small reads are slow.
         if matches!(response, RangeResult::Complete(_))
             && (request.range_end.is_empty()
-                || request.revision == 0 && is_small(&reading.member.reader, &request))
+                || request.revision == 0 && is_small(&task_api.member.reader, &request))
         {
-            reading.slow_reads.record(started);
+            task_api.slow_reads.record(started);
         }
         Ok((request, response, revision))
     })
@@ -123,26 +123,26 @@ async fn read_range_on_pool(
 /// Serves a range that may be slow or large.
 async fn range_on_pool(
     api: Arc<Api>,
-    origin: CallContext,
+    context: CallContext,
     request: pb::RangeRequest,
 ) -> Result<Framed, Status> {
     super::prefetch::for_range(&api, &request).await;
-    let (request, response, revision) = read_range_on_pool(&api, origin.caller, request).await?;
+    let (request, response, revision) = read_range_on_pool(&api, context.caller, request).await?;
     match response {
         RangeResult::Complete(mut response) => {
             response.header = Some(api.member.raft.header(revision));
             respond(&response)
         }
-        RangeResult::Large(range) => stream_in_chunks(api, origin, range, revision).await,
+        RangeResult::Large(range) => stream_in_chunks(api, context, range, revision).await,
         RangeResult::LargeUnordered => {
-            let (response, reserved) = read_large(&api, origin.caller, request).await?;
-            whole_response::send(api, origin, reserved, response).await
+            let (response, reserved) = read_large(&api, context.caller, request).await?;
+            buffered_response::send(api, context, reserved, response).await
         }
     }
 }
 
 /// Reads a whole range response, and returns it with its memory reservation.
-pub(crate) async fn read_whole(
+pub(crate) async fn read_buffered(
     api: &Arc<Api>,
     caller: CallerId,
     request: pb::RangeRequest,
@@ -150,7 +150,7 @@ pub(crate) async fn read_whole(
     match read_range_on_pool(api, caller, request).await? {
         (_, RangeResult::Complete(small), revision) => Ok((
             RawRangeResponse { header: Some(api.member.raft.header(revision)), ..small },
-            Reservation::Whole(None),
+            Reservation::Unchunked(None),
         )),
         (request, large, _) => {
             // Holding the range while waiting for memory would delay compactions.
@@ -206,7 +206,7 @@ fn range_inline(
 /// Serves a Put. The decoded message is validated before the future is created, so that the future need not hold it.
 pub(crate) fn put<W: HasCredentials>(
     api: Arc<Api>,
-    origin: CallContext,
+    context: CallContext,
     request: &pb::PutRequest,
     body: Bytes,
     credentials: W,
@@ -217,13 +217,13 @@ pub(crate) fn put<W: HasCredentials>(
     let estimate = Estimator::quick(&api.member.reader).put(request);
     async move {
         admitted?;
-        Write { origin, kind: RequestKind::Put, body, estimate }.run(api, credentials).await
+        Write { context, kind: RequestKind::Put, body, estimate }.run(api, credentials).await
     }
 }
 
 pub(crate) async fn delete_range(
     api: Arc<Api>,
-    origin: CallContext,
+    context: CallContext,
     request: pb::DeleteRangeRequest,
     mut body: Bytes,
     credentials: impl HasCredentials,
@@ -235,7 +235,7 @@ pub(crate) async fn delete_range(
         true => Some(Box::pin(api.member.space.measure_deletions(vec![request])).await?),
         false => None,
     };
-    Write { origin, kind: RequestKind::DeleteRange, body, estimate }.run(api, credentials).await
+    Write { context, kind: RequestKind::DeleteRange, body, estimate }.run(api, credentials).await
 }
 
 /// Re-encodes a request as etcd would for its raft log. etcd 3.5 and 3.6 interpret other encodings differently: they
@@ -270,7 +270,7 @@ fn decode_txn(body: &mut Bytes, max_ops: usize) -> Result<pb::TxnRequest, Status
 /// it.
 pub(crate) fn txn<W: HasCredentials>(
     api: Arc<Api>,
-    origin: CallContext,
+    context: CallContext,
     mut body: Bytes,
     credentials: W,
 ) -> impl Future<Output = Result<Framed, Status>> + use<W> {
@@ -278,14 +278,14 @@ pub(crate) fn txn<W: HasCredentials>(
     async move {
         let (_guard, estimate) = match checked? {
             CheckedTxn::Reads(request) => {
-                return Box::pin(read_only_txn(api, origin, request, credentials)).await;
+                return Box::pin(read_only_txn(api, context, request, credentials)).await;
             }
             CheckedTxn::DeletesMany(keys, estimate) => {
                 (Some(Box::pin(api.member.space.measure_deletions(keys)).await?), estimate)
             }
             CheckedTxn::Writes(estimate) => (None, estimate),
         };
-        Write { origin, kind: RequestKind::Txn, body, estimate }.run(api, credentials).await
+        Write { context, kind: RequestKind::Txn, body, estimate }.run(api, credentials).await
     }
 }
 
@@ -306,24 +306,24 @@ fn check_txn(member: &MemberState, body: &mut Bytes) -> Result<CheckedTxn, Statu
     }
     normalise(&member.config, &member.cluster, &request, body);
     member.space.check_quota(quota::txn_cost(&request))?;
-    let mut many = Vec::new();
+    let mut large_deletions = Vec::new();
     quota::visit_deletions(&request, &mut |deletion| {
         if member.space.admit_deletion(deletion)? {
-            many.push(deletion.clone());
+            large_deletions.push(deletion.clone());
         }
         Ok::<_, Error>(())
     })?;
     let estimate = Estimator::quick(&member.reader).txn(&request);
-    Ok(if many.is_empty() {
+    Ok(if large_deletions.is_empty() {
         CheckedTxn::Writes(estimate)
     } else {
-        CheckedTxn::DeletesMany(many, estimate)
+        CheckedTxn::DeletesMany(large_deletions, estimate)
     })
 }
 
 async fn read_only_txn(
     api: Arc<Api>,
-    origin: CallContext,
+    context: CallContext,
     request: Box<pb::TxnRequest>,
     credentials: impl HasCredentials,
 ) -> Result<Framed, Status> {
@@ -335,12 +335,12 @@ async fn read_only_txn(
         api.member.authorizer.authorize(credentials.credentials(), Action::Txn(&request))?;
     let started = Instant::now();
     let result = if !api.slow_reads.are_recent(started)
-        && let Some(small) = txn_inline(&api, origin.caller, &request, auth_revision).transpose()
+        && let Some(small) = txn_inline(&api, context.caller, &request, auth_revision).transpose()
     {
         api.slow_reads.record(started);
         small
     } else {
-        Box::pin(txn_on_pool(Arc::clone(&api), origin, request, auth_revision)).await
+        Box::pin(txn_on_pool(Arc::clone(&api), context, request, auth_revision)).await
     };
     api.member.metrics.observe_request(
         TimedRequest::ReadonlyTxn,
@@ -358,8 +358,8 @@ fn txn_inline(
     request: &pb::TxnRequest,
     auth_revision: u64,
 ) -> Result<Option<Framed>, Status> {
-    let most = inline_bytes_max(api, caller).min(INLINE_TXN_BYTES_MAX);
-    let response = api.member.reader.txn_if_small(request, most);
+    let max_bytes = inline_bytes_max(api, caller).min(INLINE_TXN_BYTES_MAX);
+    let response = api.member.reader.txn_if_small(request, max_bytes);
     let Some((response, revision)) = response.map_err(read_error)? else { return Ok(None) };
     api.member.authorizer.check_auth_revision(auth_revision)?;
     respond(&RawTxnResponse { header: Some(api.member.raft.header(revision)), ..response })
@@ -369,11 +369,11 @@ fn txn_inline(
 /// Like [`txn_inline`], but for a transaction that may be slow or large.
 async fn txn_on_pool(
     api: Arc<Api>,
-    origin: CallContext,
+    context: CallContext,
     request: Box<pb::TxnRequest>,
     auth_revision: u64,
 ) -> Result<Framed, Status> {
-    let caller = origin.caller;
+    let caller = context.caller;
     let reader = api.member.reader.clone();
     let quick = Estimator::quick(&reader).txn(&request);
     let (estimate, request) = match quick.is_rough {
@@ -386,22 +386,22 @@ async fn txn_on_pool(
     check_size(&api, caller, estimate, || (*request).clone()).await?;
     let reserved =
         Reservation::acquire(&api, caller, &api.memory.reads, estimate.response_bytes).await;
-    let reading = Arc::clone(&api);
+    let task_api = Arc::clone(&api);
     let (response, reserved) = on_read_pool_with_cost(caller, estimate.work, move || {
         let started = Instant::now();
         let (response, revision) =
-            reading.member.reader.txn_read_only(&request).map_err(read_error)?;
+            task_api.member.reader.txn_read_only(&request).map_err(read_error)?;
         if estimate.work <= INLINE_TXN_BYTES_MAX {
-            reading.slow_reads.record(started);
+            task_api.slow_reads.record(started);
         }
-        reading.member.authorizer.check_auth_revision(auth_revision)?;
+        task_api.member.authorizer.check_auth_revision(auth_revision)?;
         Ok((
-            RawTxnResponse { header: Some(reading.member.raft.header(revision)), ..response },
+            RawTxnResponse { header: Some(task_api.member.raft.header(revision)), ..response },
             reserved,
         ))
     })
     .await?;
-    whole_response::send(api, origin, reserved, response).await
+    buffered_response::send(api, context, reserved, response).await
 }
 
 pub(crate) async fn compact(

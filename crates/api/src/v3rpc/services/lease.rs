@@ -21,9 +21,9 @@ use tonic::Status;
 
 use crate::state::{Api, Frontend};
 use crate::v3rpc::read_pool::on_read_pool;
+use crate::v3rpc::responses::buffered_response::{self, Reservation};
 use crate::v3rpc::responses::estimate::{DELETE_COST, KEY_BYTES};
 use crate::v3rpc::responses::reply::{mismatch, respond};
-use crate::v3rpc::responses::whole_response::{self, Reservation};
 use etched_net::grpc::Framed;
 use etched_net::origin::CallContext;
 
@@ -36,7 +36,7 @@ const LISTED_BYTES: usize = 16;
 pub(crate) async fn grant(
     frontend: Arc<Frontend>,
     api: Arc<Api>,
-    origin: CallContext,
+    context: CallContext,
     mut request: pb::LeaseGrantRequest,
     mut body: Bytes,
     credentials: Credentials,
@@ -48,7 +48,7 @@ pub(crate) async fn grant(
         body = request.encode_to_vec().into();
     }
     let outcome =
-        api.writes.execute(origin, &credentials, RequestKind::LeaseGrant, &body, 0).await?;
+        api.writes.execute(context, &credentials, RequestKind::LeaseGrant, &body, 0).await?;
     let ApplyResponse::LeaseGranted { id, ttl } = outcome.result? else { return Err(mismatch()) };
     let header = Some(api.member.raft.header(outcome.revision));
     respond(&pb::LeaseGrantResponse { header, id, ttl, error: String::new() })
@@ -67,7 +67,7 @@ fn unused_id(leases: &Leases, raft: &RaftHandle) -> i64 {
 pub(crate) async fn revoke(
     frontend: Arc<Frontend>,
     api: Arc<Api>,
-    origin: CallContext,
+    context: CallContext,
     request: pb::LeaseRevokeRequest,
     body: Bytes,
     credentials: Credentials,
@@ -76,14 +76,14 @@ pub(crate) async fn revoke(
     let _guard = api.member.space.admit_revocation(request.id).await?;
     let work = api.member.leases.lessor().key_count(request.id) * DELETE_COST;
     let outcome =
-        api.writes.execute(origin, &credentials, RequestKind::LeaseRevoke, &body, work).await?;
+        api.writes.execute(context, &credentials, RequestKind::LeaseRevoke, &body, work).await?;
     outcome.result?;
     respond(&pb::LeaseRevokeResponse { header: Some(api.member.raft.header(outcome.revision)) })
 }
 
 pub(crate) async fn time_to_live(
     api: Arc<Api>,
-    origin: CallContext,
+    context: CallContext,
     request: pb::LeaseTimeToLiveRequest,
     credentials: Credentials,
 ) -> Result<Framed, Status> {
@@ -93,8 +93,8 @@ pub(crate) async fn time_to_live(
     }
     let pool = &api.memory.write_responses;
     let bytes = keys_bytes(&api.member.leases, &request);
-    let reserved = Reservation::acquire(&api, origin.caller, pool, bytes).await;
-    let here = match api.member.raft.is_leader() {
+    let reserved = Reservation::acquire(&api, context.caller, pool, bytes).await;
+    let local = match api.member.raft.is_leader() {
         true => {
             local_time_to_live(
                 &api.member.reads,
@@ -106,10 +106,10 @@ pub(crate) async fn time_to_live(
         }
         false => Err(Error::LeaderChanged),
     };
-    let is_forwarded = matches!(here, Err(Error::LeaderChanged));
+    let is_forwarded = matches!(local, Err(Error::LeaderChanged));
     let found = match is_forwarded {
         true => Box::pin(leader::time_to_live(&api.member, request.id, request.keys)).await?,
-        false => here?,
+        false => local?,
     };
     let none = || pb::LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
     let mut response = found.unwrap_or_else(none);
@@ -127,7 +127,7 @@ pub(crate) async fn time_to_live(
         check()?;
     }
     response.header = Some(api.member.raft.header(api.member.reader.current_revision()));
-    whole_response::send(api, origin, reserved, response).await
+    buffered_response::send(api, context, reserved, response).await
 }
 
 /// The keys of a lease, as listed in a response.
@@ -189,7 +189,7 @@ async fn local_time_to_live(
 
 pub(crate) async fn leases(
     api: Arc<Api>,
-    origin: CallContext,
+    context: CallContext,
     _: pb::LeaseLeasesRequest,
     credentials: Credentials,
 ) -> Result<Framed, Status> {
@@ -201,19 +201,20 @@ pub(crate) async fn leases(
     let check = rights::check_current(&api.member, &credentials, catch_up, begin).await?;
     let count = api.member.leases.lessor().lease_count();
     let reserved =
-        Reservation::acquire(&api, origin.caller, &api.memory.reads, count * LISTED_BYTES).await;
+        Reservation::acquire(&api, context.caller, &api.memory.reads, count * LISTED_BYTES).await;
     let listing = api.member.leases.lessor().listing();
     let header = Some(api.member.raft.header(api.member.reader.current_revision()));
     let is_short = check.is_none() && listing.count() <= INLINE_LEASES_MAX;
-    let checking = Arc::clone(&api);
+    let task_api = Arc::clone(&api);
     let response = move || {
         let ids = listing.ids();
-        check.map_or(Ok(()), |check| check.authorize_all(&checking.member.authorizer, &ids))?;
+        check.map_or(Ok(()), |check| check.authorize_all(&task_api.member.authorizer, &ids))?;
         let leases = ids.into_iter().map(|id| pb::LeaseStatus { id }).collect();
         Ok(pb::LeaseLeasesResponse { header, leases })
     };
-    let response = if is_short { response() } else { on_read_pool(origin.caller, response).await }?;
-    whole_response::send(api, origin, reserved, response).await
+    let response =
+        if is_short { response() } else { on_read_pool(context.caller, response).await }?;
+    buffered_response::send(api, context, reserved, response).await
 }
 
 /// Checks the permission to list leases. A user other than root must be able to read all keys of each lease. There may

@@ -35,7 +35,7 @@ use pb::downgrade_request::DowngradeAction;
 pub(crate) struct MaintenanceService {
     pub(crate) member: Arc<MemberState>,
     pub(crate) hashes: Arc<Semaphore>,
-    pub(crate) origin: CallContext,
+    pub(crate) context: CallContext,
     pub(crate) credentials: Credentials,
     /// The request as the client encoded it, for the raft log.
     pub(crate) body: Bytes,
@@ -63,11 +63,11 @@ pub(in crate::v3rpc) fn report_hanging_write(metrics: &Metrics, headers: &mut He
 impl Maintenance for MaintenanceService {
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Reply<pb::AlarmResponse> {
         let request = request.into_inner();
-        let asked = match request.action() {
+        let action = match request.action() {
             AlarmAction::Get if request.action == AlarmAction::Get as i32 => Action::Authenticated,
             _ => Action::Admin,
         };
-        self.member.authorizer.authorize_linearizable(&self.credentials, asked).await?;
+        self.member.authorizer.authorize_linearizable(&self.credentials, action).await?;
         // Reject an unknown action here. etcd proposes it, and then crashes when applying it.
         AlarmAction::try_from(request.action).map_err(|_| Error::UnknownMethod)?;
         let outcome =
@@ -133,7 +133,7 @@ impl Maintenance for MaintenanceService {
             member.metrics.hash.observe(started.elapsed().as_secs_f64());
             Ok(pb::HashResponse { header: Some(member.raft.header(revision)), hash }.into())
         };
-        on_read_pool(self.origin.caller, work).await
+        on_read_pool(self.context.caller, work).await
     }
 
     async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Reply<pb::HashKvResponse> {
@@ -161,9 +161,9 @@ impl Maintenance for MaintenanceService {
         if target.is_none_or(|target| target.is_learner) {
             return Err(Error::BadLeaderTransferee.into());
         }
-        let wait = self.member.config.request_timeout();
+        let timeout = self.member.config.request_timeout();
         if request.target_id != self.member.member_id
-            && !peers::transfer_leadership(&self.member, request.target_id, wait).await
+            && !peers::transfer_leadership(&self.member, request.target_id, timeout).await
         {
             return Err(Error::TimeoutLeaderTransfer.into());
         }

@@ -77,8 +77,8 @@ fn collect_keys<'a>(
     is_watched: &dyn Fn(&[u8]) -> bool,
     keys: &mut Vec<&'a [u8]>,
 ) {
-    let in_records = [CompareTarget::Value as i32, CompareTarget::Lease as i32];
-    let compares = txn.compare.iter().filter(|compare| in_records.contains(&compare.target));
+    let record_targets = [CompareTarget::Value as i32, CompareTarget::Lease as i32];
+    let compares = txn.compare.iter().filter(|compare| record_targets.contains(&compare.target));
     keys.extend(compares.map(|compare| &compare.key[..]));
     for op in &txn.success {
         match &op.request {

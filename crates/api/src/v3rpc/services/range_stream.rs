@@ -20,14 +20,14 @@ use http::{Request, Response};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 use tonic::Status;
 
-use super::kv::{read_whole, status};
+use super::kv::{read_buffered, status};
 use crate::state::{Api, Frontend};
 use crate::v3rpc::call::Call;
 use crate::v3rpc::read_pool::{on_read_pool, on_read_pool_with_cost};
+use crate::v3rpc::responses::buffered_response::{self, Reservation};
 use crate::v3rpc::responses::chunked::{self, Receiver, Sender};
 use crate::v3rpc::responses::estimate::Estimator;
 use crate::v3rpc::responses::reply::read_error;
-use crate::v3rpc::responses::whole_response::{self, Reservation};
 use etched_net::grpc::MessagePosition;
 use etched_net::grpc::{Body, ChunkSource, Framed, GrpcRequestBody, Method, frame};
 use etched_net::origin::CallContext;
@@ -44,7 +44,7 @@ pub(crate) async fn range_stream(
         let message: pb::RangeRequest = call.read_single_message(request).await?;
         check::range_stream(&message).map_err(status)?;
         spans::range_stream(&message);
-        let open = |api| open(api, call.origin, message.clone(), &credentials);
+        let open = |api| open(api, call.context, message.clone(), &credentials);
         call.frontend.across_restarts(open).await?
     };
     match call.with_deadline(admitted).await {
@@ -60,7 +60,7 @@ pub(crate) async fn range_stream(
 /// Authorizes the range, and starts the task that reads it.
 async fn open(
     api: Arc<Api>,
-    origin: CallContext,
+    context: CallContext,
     message: pb::RangeRequest,
     credentials: &Credentials,
 ) -> Result<Receiver, Status> {
@@ -68,48 +68,50 @@ async fn open(
     if !message.serializable {
         member.reads.wait_for_linearizable_read().await?;
     }
-    let allowed = member.authorizer.authorize(credentials, Action::Range(&message))?;
+    let auth_revision = member.authorizer.authorize(credentials, Action::Range(&message))?;
     member.metrics.mvcc_range.inc();
-    let reading = Arc::clone(&api);
+    let task_api = Arc::clone(&api);
     let messages = if message.sort_target == 0 {
         let stream = member.reader.range_stream(&message, member.config.max_request_bytes);
         let stream = stream.map_err(read_error)?;
         let first = pb::RangeRequest { limit: FIRST_CHUNK_KEYS, ..message.clone() };
         let expected = Estimator::quick(&member.reader).range(&first).response_bytes;
-        chunked::spawn(&api.memory, |to| send_chunks(reading, origin, stream, expected, to))
+        chunked::spawn(&api.memory, |sender| {
+            send_chunks(task_api, context, stream, expected, sender)
+        })
     } else {
-        stream_sorted(reading, origin, message).await?
+        stream_sorted(task_api, context, message).await?
     };
     // All chunks are read at the same revision, so one check of the auth revision covers them all.
-    member.authorizer.check_auth_revision(allowed)?;
+    member.authorizer.check_auth_revision(auth_revision)?;
     Ok(messages)
 }
 
 /// Sends a range in key order. Its first message has about `expected` bytes.
 async fn send_chunks(
     api: Arc<Api>,
-    origin: CallContext,
+    context: CallContext,
     mut stream: RangeStream,
     mut expected: usize,
-    to: Sender,
+    sender: Sender,
 ) -> Result<(), Status> {
     let memory = &api.memory;
-    let caller = origin.caller;
+    let caller = context.caller;
     // The header is fixed here, because a message that is read again must have identical bytes. `sent` counts the bytes
     // of that message that the client has already received.
     let header = api.member.raft.header(0);
     let mut sent = 0;
     loop {
-        to.ready().await?;
+        sender.ready().await?;
         let reserved = match Reservation::try_acquire(&api, caller, expected) {
             Some(reserved) => reserved,
             None => Reservation::Chunked(memory.reads.acquire(caller, expected).await),
         };
         let mut next = stream.clone();
-        let compresses = origin.compresses;
+        let compresses = context.compresses;
         let read = move || {
             let chunk = next.next_chunk(HEADER_BYTES_MAX).map_err(read_error)?;
-            let chunk = chunk.expect("the last chunk is not passed");
+            let chunk = chunk.expect("the stream is not read past its last chunk");
             let bytes = chunk.kvs.len();
             let next = chunk.final_revision.is_none().then_some(next);
             Ok((encoded(frame_chunk(header, chunk).into(), compresses)?, bytes, next, reserved))
@@ -121,18 +123,18 @@ async fn send_chunks(
         expected = bytes.max((2 * bytes).min(api.member.config.max_request_bytes));
         if sent == 0 && length <= memory.unsent.capacity_for(caller) {
             drop(reserved);
-            to.send(memory.count_unsent(caller, message)).await?;
+            sender.send(memory.count_unsent(caller, message)).await?;
         } else {
             message.advance(sent);
             let permit = reserved.into_permit(&api, caller, length);
             if let Some((rest, _)) =
-                whole_response::send_or_spill(&api, &to, permit, message).await?
+                buffered_response::send_or_spill(&api, &sender, permit, message).await?
             {
                 sent = length - rest.len();
                 continue;
             }
         }
-        let Some(next) = next else { return to.send(END).await };
+        let Some(next) = next else { return sender.send(END).await };
         stream = next;
         sent = 0;
     }
@@ -145,9 +147,9 @@ fn encoded(message: Framed, compresses: bool) -> Result<Bytes, Status> {
 /// Frames a chunk as a message by writing the other fields before and after its encoded keys, without copying the keys.
 fn frame_chunk(
     header: pb::ResponseHeader,
-    Chunk { kvs: mut out, more, count, final_revision: last, .. }: Chunk,
+    Chunk { kvs: mut out, more, count, final_revision, .. }: Chunk,
 ) -> Bytes {
-    let header = last.map(|revision| pb::ResponseHeader { revision, ..header });
+    let header = final_revision.map(|revision| pb::ResponseHeader { revision, ..header });
     RawRangeResponse { more, count, ..RawRangeResponse::default() }.write(&mut out);
     let head = RawRangeResponse { header, ..RawRangeResponse::default() };
     let body = out.len() - HEADER_BYTES_MAX + head.wire_len();
@@ -166,38 +168,39 @@ fn frame_chunk(
 /// Serves a range that is not in key order. The whole response is built first, and then sent as several messages.
 async fn stream_sorted(
     api: Arc<Api>,
-    origin: CallContext,
+    context: CallContext,
     request: pb::RangeRequest,
 ) -> Result<Receiver, Status> {
-    let (whole, reserved) = read_whole(&api, origin.caller, request).await?;
-    let permit = reserved.into_permit(&api, origin.caller, 2 * whole.wire_len());
+    let (response, reserved) = read_buffered(&api, context.caller, request).await?;
+    let permit = reserved.into_permit(&api, context.caller, 2 * response.wire_len());
     let bytes = api.member.config.max_request_bytes;
-    let compresses = origin.compresses;
+    let compresses = context.compresses;
     let (messages, permit) =
-        on_read_pool(origin.caller, move || Ok((split(whole, bytes, compresses)?, permit))).await?;
-    let sending = Arc::clone(&api);
-    Ok(chunked::spawn(&api.memory, |to| async move {
-        whole_response::send_all(&sending, &to, permit, messages).await?;
-        to.send(END).await
+        on_read_pool(context.caller, move || Ok((split(response, bytes, compresses)?, permit)))
+            .await?;
+    let task_api = Arc::clone(&api);
+    Ok(chunked::spawn(&api.memory, |sender| async move {
+        buffered_response::send_all(&task_api, &sender, permit, messages).await?;
+        sender.send(END).await
     }))
 }
 
 /// Splits a response into encoded messages with about `bytes` bytes of keys each. Each message contains at least one
 /// key, unless no keys are left.
-fn split(mut whole: RawRangeResponse, bytes: usize, compresses: bool) -> Result<Bytes, Status> {
-    let length = whole.wire_len();
-    let count = (length / bytes.max(1)).min(whole.kvs.len()) + 1;
+fn split(mut response: RawRangeResponse, bytes: usize, compresses: bool) -> Result<Bytes, Status> {
+    let length = response.wire_len();
+    let count = (length / bytes.max(1)).min(response.kvs.len()) + 1;
     let mut messages = BytesMut::with_capacity(length + count * HEADER_BYTES_MAX);
-    let mut all = std::mem::take(&mut whole.kvs).into_iter().peekable();
+    let mut remaining = std::mem::take(&mut response.kvs).into_iter().peekable();
     loop {
         let mut kvs = Vec::new();
-        let mut taken = 0;
-        while let Some(kv) = all.next_if(|_| taken < bytes.max(1)) {
-            taken += kv.len();
+        let mut batch_bytes = 0;
+        while let Some(kv) = remaining.next_if(|_| batch_bytes < bytes.max(1)) {
+            batch_bytes += kv.len();
             kvs.push(kv);
         }
-        if all.peek().is_none() {
-            let last = StreamResponse(RawRangeResponse { kvs, ..whole });
+        if remaining.peek().is_none() {
+            let last = StreamResponse(RawRangeResponse { kvs, ..response });
             messages.put(encoded(frame(&last), compresses)?);
             return Ok(messages.freeze());
         }
@@ -223,8 +226,8 @@ impl ChunkSource for Messages {
         Poll::Ready(match ready!(self.messages.poll_recv(cx)) {
             Some(Ok(message)) if message.is_empty() => None,
             Some(Ok(message)) => {
-                let begun = self.position.advance(&message);
-                self.frontend.record_sent(Method::RangeStream, begun, message.len());
+                let messages_started = self.position.advance(&message);
+                self.frontend.record_sent(Method::RangeStream, messages_started, message.len());
                 Some(Ok(message))
             }
             Some(Err(status)) => Some(Err(status)),

@@ -61,13 +61,13 @@ pub(crate) fn keep_alive(
     credentials: Credentials,
 ) -> Response<Body> {
     let reader = call.reader(request);
-    let Call { frontend, connection, origin, encoding, deadline, guard, client, .. } = call;
+    let Call { frontend, connection, context, encoding, deadline, guard, client, .. } = call;
     let logs_in = credentials.token().is_some() || connection.redirects.has_login();
     let renewer = Renewer { client, awaits_no_leader: guard.requires_leader && logs_in };
     let (sender, responses) = ResponseStream::new(Arc::clone(&frontend), Method::LeaseKeepAlive);
     spans::spawn_local(async move {
         let work = async |responses: &mut response_stream::Sender| {
-            run(&frontend, origin, &credentials, reader, responses, &connection, renewer).await
+            run(&frontend, context, &credentials, reader, responses, &connection, renewer).await
         };
         response_stream::run(work, sender, std::future::pending()).await;
     });
@@ -77,7 +77,7 @@ pub(crate) fn keep_alive(
 /// Serves a keep-alive stream. The stream ends only after the responses to all earlier renewals.
 async fn run(
     frontend: &Frontend,
-    origin: CallContext,
+    context: CallContext,
     credentials: &Credentials,
     mut reader: MessageReader,
     responses: &mut response_stream::Sender,
@@ -104,10 +104,10 @@ async fn run(
     while end.is_none() || !renewals.is_empty() {
         let max_ids = if end.is_none() { renewals.capacity().min(BATCH_MAX) } else { 0 };
         let waits_since = renewals.waits_since().filter(|_| client == Client::Go);
-        let mut moves_to = None;
+        let mut next_api = None;
         tokio::select! {
             biased;
-            next = &mut next_run => moves_to = Some(next),
+            next = &mut next_run => next_api = Some(next),
             () = &mut stop, if end.is_none() => {
                 // The Go client retries a redirected renewal. Other clients receive their pending responses first, as
                 // with etcd.
@@ -119,7 +119,7 @@ async fn run(
             result = renewals.next(&mut renewed), if !renewals.is_empty() => {
                 match result {
                     Err(_) if frontend.has_restarted(api.run) => {
-                        moves_to = Some(frontend.serving().await?);
+                        next_api = Some(frontend.serving().await?);
                     }
                     result => result?,
                 }
@@ -134,7 +134,7 @@ async fn run(
             Some(error) = give_up(&api.member.config, &api.member.lifecycle, waits_since, awaits_no_leader) => {
                 return Err(error.into());
             }
-            ended = read(frontend, origin, &mut reader, &mut ids, max_ids), if max_ids > 0 => {
+            ended = read(frontend, context, &mut reader, &mut ids, max_ids), if max_ids > 0 => {
                 spans::renew(&ids);
                 if std::mem::take(&mut must_catch_up) {
                     Box::pin(catch_up(&api.member, &ids)).await;
@@ -148,7 +148,7 @@ async fn run(
                 }
             }
         }
-        if let Some(next) = moves_to {
+        if let Some(next) = next_api {
             api = next;
             next_run.set(frontend.serving_after(api.run));
             renewals.move_to(Arc::clone(&api.member));
@@ -187,7 +187,7 @@ async fn give_up(
 /// the stream's result if the stream has ended. Cancel safe: a dropped future has consumed no request.
 async fn read(
     frontend: &Frontend,
-    origin: CallContext,
+    context: CallContext,
     reader: &mut MessageReader,
     ids: &mut Vec<i64>,
     max_ids: usize,
@@ -197,10 +197,10 @@ async fn read(
         // Bypass tokio's cooperative budget, so that only the batch size limits this loop. Smaller batches would need
         // more rounds.
         let polled = {
-            let mut next = pin!(unconstrained(intake::next(frontend, origin, reader)));
-            let waits = ids.is_empty();
+            let mut next = pin!(unconstrained(intake::next(frontend, context, reader)));
+            let must_wait = ids.is_empty();
             poll_fn(|cx| match next.as_mut().poll(cx) {
-                Poll::Pending if waits => Poll::Pending,
+                Poll::Pending if must_wait => Poll::Pending,
                 polled => Poll::Ready(polled),
             })
             .await
@@ -293,10 +293,11 @@ fn first_refused(
         Ok(caller) => caller,
         Err(error) => return Some((0, error)),
     };
-    let may = |action| authorizer.authorize_caller(&caller, action);
-    let refused = |(at, id): (usize, &i64)| {
-        let allowed = may(Action::Authenticated).and_then(|()| may(Action::WriteLease(*id)));
-        allowed.err().map(|error| (at, error))
+    let authorize = |action| authorizer.authorize_caller(&caller, action);
+    let refused = |(index, id): (usize, &i64)| {
+        let allowed =
+            authorize(Action::Authenticated).and_then(|()| authorize(Action::WriteLease(*id)));
+        allowed.err().map(|error| (index, error))
     };
     ids.iter().enumerate().find_map(refused)
 }

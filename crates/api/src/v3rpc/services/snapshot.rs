@@ -64,15 +64,15 @@ pub(crate) async fn snapshot(
         Err(status) => return call.finish(Err(status)),
     };
     let Call { frontend, encoding, deadline, guard, .. } = call;
-    let (to, chunks) = mpsc::channel(CHANNEL_CAPACITY);
-    let writer = Arc::clone(&api);
-    let is_alone = api.snapshots.available_permits() == SNAPSHOTS_MAX - 1;
+    let (sender, chunks) = mpsc::channel(CHANNEL_CAPACITY);
+    let thread_api = Arc::clone(&api);
+    let is_only_snapshot = api.snapshots.available_permits() == SNAPSHOTS_MAX - 1;
     let work = move || {
         let _permit = permit;
         etched_system::lower_priority();
-        if let Err(status) = send(&writer.member, &view, is_alone, &to) {
+        if let Err(status) = send(&thread_api.member, &view, is_only_snapshot, &sender) {
             // The client may have disconnected.
-            let _ = to.blocking_send(Err(status));
+            let _ = sender.blocking_send(Err(status));
         }
     };
     if let Err(error) = std::thread::Builder::new().name("snapshot".to_owned()).spawn(work) {
@@ -105,8 +105,8 @@ async fn open(
 fn send(
     member: &MemberState,
     view: &View,
-    is_alone: bool,
-    to: &mpsc::Sender<Messages>,
+    is_only_snapshot: bool,
+    sender: &mpsc::Sender<Messages>,
 ) -> Result<(), Status> {
     let started = Instant::now();
     let version = member.cluster.storage_version();
@@ -114,8 +114,8 @@ fn send(
     let empty = || BytesMut::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
     let mut chunk = empty();
     let mut messages = 0;
-    let gone = |_| io::Error::from(io::ErrorKind::BrokenPipe);
-    let shares = if is_alone { 1 } else { SNAPSHOTS_MAX };
+    let broken_pipe = |_| io::Error::from(io::ErrorKind::BrokenPipe);
+    let shares = if is_only_snapshot { 1 } else { SNAPSHOTS_MAX };
     let memory_max = member.raft.budgets.limit.map_or(MEASURING_BYTES_MAX, |limit| {
         MEASURING_BYTES_MAX.min(limit / MEASURING_MEMORY_DIVISOR / shares)
     });
@@ -129,14 +129,16 @@ fn send(
         );
         messages += 1;
         if chunk.len() >= CHUNK_BYTES {
-            let whole = std::mem::replace(&mut chunk, empty()).freeze();
-            return to.blocking_send(Ok((whole, std::mem::take(&mut messages)))).map_err(gone);
+            let full_chunk = std::mem::replace(&mut chunk, empty()).freeze();
+            return sender
+                .blocking_send(Ok((full_chunk, std::mem::take(&mut messages))))
+                .map_err(broken_pipe);
         }
         Ok(())
     });
     let total = written.map_err(|error| Status::unknown(error.to_string()))?;
     for chunk in [(chunk.freeze(), messages), END] {
-        to.blocking_send(Ok(chunk)).map_err(|_| Error::Stopped)?;
+        sender.blocking_send(Ok(chunk)).map_err(|_| Error::Stopped)?;
     }
     member.metrics.backend_snapshot.observe(started.elapsed().as_secs_f64());
     tracing::info!(
@@ -154,20 +156,20 @@ fn send(
 /// chunks.
 async fn forward_chunks(
     mut chunks: mpsc::Receiver<Messages>,
-    to: mpsc::Sender<Messages>,
+    sender: mpsc::Sender<Messages>,
     costs_space: impl Fn() -> bool,
 ) {
-    let passing = async {
+    let forward = async {
         let mut stall_budget = STALL_BUDGET;
         while let Some(chunk) = chunks.recv().await {
             let bytes = chunk.as_ref().map_or(0, |(bytes, _)| bytes.len() as u64);
-            let asked = tokio::time::Instant::now();
+            let send_started = tokio::time::Instant::now();
             let limit = if stall_budget < IDLE_TIMEOUT && costs_space() {
                 stall_budget
             } else {
                 IDLE_TIMEOUT
             };
-            match tokio::time::timeout(limit, to.send(chunk)).await {
+            match tokio::time::timeout(limit, sender.send(chunk)).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return,
                 Err(_) => {
@@ -179,12 +181,12 @@ async fn forward_chunks(
             }
             let earned = Duration::from_micros(bytes * 1_000_000 / REFILL_BYTES_PER_SECOND);
             stall_budget =
-                (stall_budget.saturating_sub(asked.elapsed()) + earned).min(STALL_BUDGET);
+                (stall_budget.saturating_sub(send_started.elapsed()) + earned).min(STALL_BUDGET);
         }
     };
     tokio::select! {
-        () = passing => {}
-        () = to.closed() => {}
+        () = forward => {}
+        () = sender.closed() => {}
     }
 }
 
@@ -229,24 +231,24 @@ mod tests {
     use super::*;
 
     /// The number of chunks in 8 GiB.
-    const ALL: usize = (8 << 30) / CHUNK_BYTES;
+    const TOTAL_CHUNKS: usize = (8 << 30) / CHUNK_BYTES;
 
     /// Returns how many chunks a client receives if it reads one after each `pause`, and how long that takes.
-    async fn taken(pause: impl Fn(usize) -> Duration) -> (usize, Duration) {
-        taken_while(true, pause).await
+    async fn download(pause: impl Fn(usize) -> Duration) -> (usize, Duration) {
+        download_with(true, pause).await
     }
 
-    async fn taken_while(
+    async fn download_with(
         costs_space: bool,
         pause: impl Fn(usize) -> Duration,
     ) -> (usize, Duration) {
-        let (from, chunks) = mpsc::channel(CHANNEL_CAPACITY);
-        let (to, mut parts) = mpsc::channel(1);
+        let (source, chunks) = mpsc::channel(CHANNEL_CAPACITY);
+        let (sender, mut parts) = mpsc::channel(1);
         let chunk = Bytes::from(vec![0; CHUNK_BYTES]);
-        tokio::task::spawn_local(forward_chunks(chunks, to, move || costs_space));
+        tokio::task::spawn_local(forward_chunks(chunks, sender, move || costs_space));
         tokio::task::spawn_local(async move {
-            for _ in 0..ALL {
-                if from.send(Ok((chunk.clone(), 8))).await.is_err() {
+            for _ in 0..TOTAL_CHUNKS {
+                if source.send(Ok((chunk.clone(), 8))).await.is_err() {
                     break;
                 }
             }
@@ -263,24 +265,26 @@ mod tests {
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn trickling_client_is_disconnected_after_the_stall_budget() {
         let local = LocalSet::new();
-        let seldom = local.run_until(taken(|_| IDLE_TIMEOUT - Duration::from_secs(1)));
-        let (count, lasted) = seldom.await;
+        let rare_reads = local.run_until(download(|_| IDLE_TIMEOUT - Duration::from_secs(1)));
+        let (count, elapsed) = rare_reads.await;
         assert!(
-            count < 20 && lasted < STALL_BUDGET + 3 * IDLE_TIMEOUT,
-            "{count} chunks in {lasted:?}"
+            count < 20 && elapsed < STALL_BUDGET + 3 * IDLE_TIMEOUT,
+            "{count} chunks in {elapsed:?}"
         );
-        let slow = local.run_until(taken(|_| Duration::from_millis(500)));
-        let (count, lasted) = slow.await;
-        assert!(count < ALL && lasted < STALL_BUDGET * 5 / 4, "{count} chunks in {lasted:?}");
-        // A client that has already read a lot of data.
-        let late =
-            local.run_until(taken(
-                |count| if count < ALL / 2 { Duration::ZERO } else { IDLE_TIMEOUT / 2 },
-            ));
-        let (count, lasted) = late.await;
+        let slow = local.run_until(download(|_| Duration::from_millis(500)));
+        let (count, elapsed) = slow.await;
         assert!(
-            count < ALL && lasted < STALL_BUDGET + 3 * IDLE_TIMEOUT,
-            "{count} chunks in {lasted:?}"
+            count < TOTAL_CHUNKS && elapsed < STALL_BUDGET * 5 / 4,
+            "{count} chunks in {elapsed:?}"
+        );
+        // A client that has already read a lot of data.
+        let late = local.run_until(download(|count| {
+            if count < TOTAL_CHUNKS / 2 { Duration::ZERO } else { IDLE_TIMEOUT / 2 }
+        }));
+        let (count, elapsed) = late.await;
+        assert!(
+            count < TOTAL_CHUNKS && elapsed < STALL_BUDGET + 3 * IDLE_TIMEOUT,
+            "{count} chunks in {elapsed:?}"
         );
     }
 
@@ -288,13 +292,16 @@ mod tests {
     async fn client_on_a_slow_link_receives_the_whole_snapshot() {
         let local = LocalSet::new();
         // Clients that average 10 MB/s, either evenly or in bursts with long pauses.
-        let even = local.run_until(taken(|_| Duration::from_millis(26)));
-        assert_eq!(even.await.0, ALL);
+        let steady = local.run_until(download(|_| Duration::from_millis(26)));
+        assert_eq!(steady.await.0, TOTAL_CHUNKS);
         let burst =
             |count| if count % 1500 == 0 { Duration::from_secs(39) } else { Duration::ZERO };
-        assert_eq!(local.run_until(taken(burst)).await.0, ALL);
+        assert_eq!(local.run_until(download(burst)).await.0, TOTAL_CHUNKS);
         // While the disk has space, 250 kB/s is enough. A client that stops reading is still cut off.
-        assert_eq!(local.run_until(taken_while(false, |_| Duration::from_secs(1))).await.0, ALL);
-        assert!(local.run_until(taken_while(false, |_| 2 * IDLE_TIMEOUT)).await.0 < 5);
+        assert_eq!(
+            local.run_until(download_with(false, |_| Duration::from_secs(1))).await.0,
+            TOTAL_CHUNKS
+        );
+        assert!(local.run_until(download_with(false, |_| 2 * IDLE_TIMEOUT)).await.0 < 5);
     }
 }

@@ -21,17 +21,17 @@ use super::prefetch;
 use crate::state::Api;
 use crate::state::memory::{MemoryPermit, POLL_INTERVAL, SMALL_BYTES};
 use crate::v3rpc::read_pool::on_read_pool;
-use crate::v3rpc::responses::estimate::{Estimate, Estimator};
-use crate::v3rpc::responses::reply::{mismatch, respond};
-use crate::v3rpc::responses::whole_response::{
+use crate::v3rpc::responses::buffered_response::{
     Reservation, as_txn, check_size, exceeded_limit, send,
 };
+use crate::v3rpc::responses::estimate::{Estimate, Estimator};
+use crate::v3rpc::responses::reply::{mismatch, respond};
 use etched_net::grpc::Framed;
 use etched_net::origin::CallContext;
 
 /// A write that has passed its checks, with a quick estimate.
 pub(crate) struct Write {
-    pub(crate) origin: CallContext,
+    pub(crate) context: CallContext,
     pub(crate) kind: RequestKind,
     pub(crate) body: Bytes,
     pub(crate) estimate: Estimate,
@@ -68,7 +68,7 @@ impl Write {
         api: &Api,
         credentials: impl HasCredentials,
     ) -> impl Future<Output = Result<Outcome, Error>> {
-        api.writes.execute(self.origin, credentials, self.kind, &self.body, self.estimate.work)
+        api.writes.execute(self.context, credentials, self.kind, &self.body, self.estimate.work)
     }
 
     /// Whether this member must catch up before measuring the response. That is the case if the response could exceed
@@ -104,7 +104,7 @@ impl Write {
             outcome = self.execute(&api, credentials) => outcome?,
             never = release_when_due(&mut borrowed) => match never {},
         };
-        let origin = self.origin;
+        let context = self.context;
         let reserved = borrowed.map_or(reserved, Reservation::Chunked);
         let header = Some(api.member.raft.header(outcome.revision));
         let response = outcome.result?;
@@ -114,13 +114,13 @@ impl Write {
         };
         let message = match response {
             ApplyResponse::Put(response) => {
-                send(api, origin, reserved, RawPutResponse { header, ..response }).await
+                send(api, context, reserved, RawPutResponse { header, ..response }).await
             }
             ApplyResponse::DeleteRange(response) => {
-                send(api, origin, reserved, RawDeleteRangeResponse { header, ..response }).await
+                send(api, context, reserved, RawDeleteRangeResponse { header, ..response }).await
             }
             ApplyResponse::Txn(response) => {
-                send(api, origin, reserved, RawTxnResponse { header, ..response }).await
+                send(api, context, reserved, RawTxnResponse { header, ..response }).await
             }
             _ => Err(mismatch()),
         };
@@ -133,9 +133,9 @@ impl Write {
         api: &Arc<Api>,
         credentials: &Credentials,
     ) -> Result<(Reservation, Option<MemoryPermit>), Status> {
-        let caller = self.origin.caller;
+        let caller = self.context.caller;
         if self.must_catch_up(api) {
-            api.writes.catch_up(&mut self.origin).await?;
+            api.writes.catch_up(&mut self.context).await?;
             self.estimate = Estimator::quick(&api.member.reader).txn(&self.decode()?);
         }
         if !self.estimate.is_rough
@@ -151,7 +151,7 @@ impl Write {
             // The apply step will reject the request with etcd's error. Discard the estimate, so that an unauthorized
             // caller cannot learn anything about the keys from how the request is handled.
             self.estimate = Estimate::default();
-            return Ok((Reservation::Whole(None), None));
+            return Ok((Reservation::Unchunked(None), None));
         }
         if self.estimate.is_rough {
             let reader = api.member.reader.clone();
@@ -164,18 +164,18 @@ impl Write {
         if exceeded_limit(api, bytes).is_some() {
             // Catch up even on the leader. It may have been deposed, and would then measure keys that have already been
             // deleted.
-            api.writes.catch_up(&mut self.origin).await?;
+            api.writes.catch_up(&mut self.context).await?;
             if is_allowed() {
                 check_size(api, caller, self.estimate, || request.clone()).await?;
             }
         }
         let reserved = api
             .writes
-            .with_deadline(&mut self.origin, Reservation::acquire(api, caller, pool, bytes))
+            .with_deadline(&mut self.context, Reservation::acquire(api, caller, pool, bytes))
             .await?;
         let borrowed = match bytes.saturating_mul(2).saturating_sub(pool.bytes) {
             0 => None,
-            lacking => Some(api.memory.reads.acquire(caller, lacking).await),
+            shortfall => Some(api.memory.reads.acquire(caller, shortfall).await),
         };
         Ok((reserved, borrowed))
     }
@@ -205,26 +205,32 @@ async fn release_when_due(borrowed: &mut Option<MemoryPermit>) -> Infallible {
 }
 
 /// A response without its values, for the audit log.
-fn summary(header: Option<pb::ResponseHeader>, answer: &ApplyResponse) -> Result<Framed, Status> {
-    fn summarize_delete(answer: &RawDeleteRangeResponse) -> RawDeleteRangeResponse {
-        RawDeleteRangeResponse { deleted: answer.deleted, ..RawDeleteRangeResponse::default() }
+fn summary(header: Option<pb::ResponseHeader>, response: &ApplyResponse) -> Result<Framed, Status> {
+    fn summarize_delete(response: &RawDeleteRangeResponse) -> RawDeleteRangeResponse {
+        RawDeleteRangeResponse { deleted: response.deleted, ..RawDeleteRangeResponse::default() }
     }
-    fn summarize_txn(answer: &RawTxnResponse) -> RawTxnResponse {
-        let responses = answer.responses.iter().map(|response| match response {
+    fn summarize_txn(response: &RawTxnResponse) -> RawTxnResponse {
+        let responses = response.responses.iter().map(|response| match response {
             RawResponseOp::Range(_) => RawResponseOp::Range(RawRangeResponse::default()),
             RawResponseOp::Put(_) => RawResponseOp::Put(RawPutResponse::default()),
-            RawResponseOp::DeleteRange(answer) => {
-                RawResponseOp::DeleteRange(summarize_delete(answer))
+            RawResponseOp::DeleteRange(response) => {
+                RawResponseOp::DeleteRange(summarize_delete(response))
             }
-            RawResponseOp::Txn(answer) => RawResponseOp::Txn(summarize_txn(answer)),
+            RawResponseOp::Txn(response) => RawResponseOp::Txn(summarize_txn(response)),
         });
-        RawTxnResponse { header: None, succeeded: answer.succeeded, responses: responses.collect() }
-    }
-    match answer {
-        ApplyResponse::DeleteRange(answer) => {
-            respond(&RawDeleteRangeResponse { header, ..summarize_delete(answer) })
+        RawTxnResponse {
+            header: None,
+            succeeded: response.succeeded,
+            responses: responses.collect(),
         }
-        ApplyResponse::Txn(answer) => respond(&RawTxnResponse { header, ..summarize_txn(answer) }),
+    }
+    match response {
+        ApplyResponse::DeleteRange(response) => {
+            respond(&RawDeleteRangeResponse { header, ..summarize_delete(response) })
+        }
+        ApplyResponse::Txn(response) => {
+            respond(&RawTxnResponse { header, ..summarize_txn(response) })
+        }
         _ => respond(&RawPutResponse { header, prev_kv: None }),
     }
 }

@@ -95,7 +95,7 @@ pub(super) fn origin(
 /// Whether a write that failed with this status may still be applied. Errors are matched by message, because the lock
 /// and election services report them with a different code.
 fn is_outcome_unknown(status: &Status) -> bool {
-    let open = [
+    let ambiguous = [
         Error::Timeout,
         Error::TimeoutLeaderFail,
         Error::TimeoutConnectionLost,
@@ -103,5 +103,5 @@ fn is_outcome_unknown(status: &Status) -> bool {
         Error::Stopped,
     ];
     matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded)
-        || open.iter().any(|error| error.status().1 == status.message())
+        || ambiguous.iter().any(|error| error.status().1 == status.message())
 }

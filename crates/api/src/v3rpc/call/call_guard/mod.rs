@@ -49,20 +49,20 @@ struct Details {
 }
 
 impl CallGuard {
-    /// Creates the guard for a call. `sender` returns the client's credentials and address, and is called only if
+    /// Creates the guard for a call. `caller` returns the client's credentials and address, and is called only if
     /// `is_audited` is set.
     pub(crate) fn new(
         frontend: &Arc<Frontend>,
         method: Method,
-        wants_leader: bool,
+        requires_leader: bool,
         is_audited: bool,
         client: &ClientCounters,
-        sender: impl FnOnce() -> (Credentials, Option<SocketAddr>),
+        caller: impl FnOnce() -> (Credentials, Option<SocketAddr>),
     ) -> Self {
         let began = frontend.stopwatch();
         let client = client.clone();
         let audited = is_audited.then(|| {
-            let (credentials, address) = sender();
+            let (credentials, address) = caller();
             RefCell::new(AuditedCall::new(method, credentials, address))
         });
         let details =
@@ -73,7 +73,7 @@ impl CallGuard {
             code: Code::Cancelled,
             client,
             details,
-            requires_leader: wants_leader,
+            requires_leader,
         }
     }
 

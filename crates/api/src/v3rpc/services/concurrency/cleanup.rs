@@ -73,7 +73,7 @@ impl Cleanup {
     pub(super) async fn finish(self, frontend: &Frontend) {
         let Self { key, mut outcome, mut run, mut deadline } = self;
         let mut is_late = false;
-        let mut pause = BACKOFF_MIN;
+        let mut backoff = BACKOFF_MIN;
         loop {
             match timeout_at(deadline, outcome).await {
                 Ok(Ok(outcome)) if outcome.result.is_ok() => break,
@@ -81,8 +81,8 @@ impl Cleanup {
                 Ok(Err(_)) if !frontend.has_restarted(run) => break,
                 _ => {}
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(BACKOFF_MAX);
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
             let Ok(api) = frontend.serving().await else { break };
             if Instant::now() >= deadline {
                 is_late = true;

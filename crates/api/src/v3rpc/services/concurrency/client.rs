@@ -35,16 +35,16 @@ pub(super) const SESSION_TTL: i64 = 60;
 pub(crate) struct Client {
     pub(super) frontend: Arc<Frontend>,
     pub(super) credentials: Credentials,
-    origin: CallContext,
+    context: CallContext,
 }
 
 impl Client {
     pub(crate) fn new(
         frontend: &Arc<Frontend>,
-        origin: CallContext,
+        context: CallContext,
         credentials: Credentials,
     ) -> Self {
-        Self { frontend: Arc::clone(frontend), credentials, origin }
+        Self { frontend: Arc::clone(frontend), credentials, context }
     }
 
     /// Proposes a request through the admission queue, if `cost` more bytes fit into the quota. Returns its response and
@@ -57,7 +57,7 @@ impl Client {
     ) -> Result<(ApplyResponse, i64), Error> {
         let api = self.frontend.serving().await?;
         api.member.space.check_quota(cost)?;
-        let outcome = api.writes.execute(self.origin, &self.credentials, kind, body, 0).await?;
+        let outcome = api.writes.execute(self.context, &self.credentials, kind, body, 0).await?;
         Ok((outcome.result?, outcome.revision))
     }
 
@@ -67,9 +67,9 @@ impl Client {
 }
 
 /// Returns the lease ID that the request specifies, or grants a new lease if it specifies none.
-pub(super) async fn lease_or_grant(client: &Client, named: i64) -> Result<i64, Status> {
-    if named != etched_lease::NO_LEASE {
-        return Ok(named);
+pub(super) async fn lease_or_grant(client: &Client, requested: i64) -> Result<i64, Status> {
+    if requested != etched_lease::NO_LEASE {
+        return Ok(requested);
     }
     let Client { frontend, credentials, .. } = client;
     let api = frontend.serving().await?;
@@ -177,10 +177,10 @@ async fn read(
 ) -> Result<(Vec<Option<KeyValue>>, i64), Status> {
     let success = ranges.into_iter().map(|range| op(request_op::Request::RequestRange(range)));
     let txn = pb::TxnRequest { success: success.collect(), ..Default::default() };
-    let allowed = api.member.authorizer.authorize(&client.credentials, Action::Txn(&txn))?;
-    on_read_pool(client.origin.caller, move || {
+    let auth_revision = api.member.authorizer.authorize(&client.credentials, Action::Txn(&txn))?;
+    on_read_pool(client.context.caller, move || {
         let (reply, revision) = api.member.reader.txn_read_only(&txn).map_err(read_error)?;
-        api.member.authorizer.check_auth_revision(allowed)?;
+        api.member.authorizer.check_auth_revision(auth_revision)?;
         let found = reply.responses.iter().map(first_kv).collect::<Result<_, _>>()?;
         Ok((found, revision))
     })
@@ -202,15 +202,15 @@ pub(super) fn respond<T>(result: Result<T, Status>) -> Reply<T> {
 /// Converts an error into the status that these services return, which is usually Unknown. The shutdown error keeps its
 /// code, because in that case etcd just closes the connection.
 pub(super) fn to_service_status(status: &Status) -> Status {
-    let is = |error: Error| {
+    let is_error = |error: Error| {
         let (code, text) = error.status();
         (status.code() as i32, status.message()) == (code as i32, text)
     };
-    if is(Error::Timeout) {
+    if is_error(Error::Timeout) {
         return etched_net::grpc::deadline_exceeded();
     }
     match status.code() {
-        _ if is(Error::Stopped) => status.clone(),
+        _ if is_error(Error::Stopped) => status.clone(),
         Code::DeadlineExceeded => status.clone(),
         _ => Status::unknown(status.message()),
     }

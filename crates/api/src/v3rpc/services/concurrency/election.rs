@@ -16,8 +16,8 @@ use super::client::{
     Client, delete_txn, key_and_prefix, lease_or_grant, prefix_range, put_txn, read_linearizable,
     respond, to_service_status, transact,
 };
+use super::key_watch::{EventKind, KeyWatch};
 use super::queue::QueuedKey;
-use super::watching::{EventKind, KeyWatch};
 use crate::tonic_services::election_server::Election;
 use crate::v3rpc::responses::reply::Reply;
 
@@ -144,9 +144,9 @@ impl Observer {
         let (leader, revision) = match current_leader(&self.client, &self.name).await? {
             (Some(leader), revision) => (leader, revision),
             (None, revision) => {
-                let all = [prefix_range(&key_and_prefix(&self.name, 0).1)];
+                let candidates = [prefix_range(&key_and_prefix(&self.name, 0).1)];
                 let mut watch =
-                    KeyWatch::open(&self.client, &all, revision + 1, EventKind::Put).await?;
+                    KeyWatch::open(&self.client, &candidates, revision + 1, EventKind::Put).await?;
                 let first = watch.next().await?.and_then(|(_, event)| event.kv);
                 let Some(leader) = first else { return Ok(None) };
                 (leader.clone(), leader.mod_revision)

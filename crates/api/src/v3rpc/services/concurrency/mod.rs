@@ -10,8 +10,8 @@
 mod cleanup;
 mod client;
 mod election;
+mod key_watch;
 mod lock;
 mod queue;
-mod watching;
 
 pub(crate) use client::Client;

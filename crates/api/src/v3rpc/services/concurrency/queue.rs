@@ -22,7 +22,7 @@ use super::cleanup::{AbandonedKey, Cleanup};
 use super::client::{
     Client, first_kv, key_and_prefix, op, prefix_range, put_txn, read_linearizable, transact,
 };
-use super::watching::{EventKind, KeyWatch};
+use super::key_watch::{EventKind, KeyWatch};
 use crate::state::held_keys::LastPut;
 
 use pb::range_request::{SortOrder, SortTarget};
@@ -44,7 +44,7 @@ struct KeyGuard {
 /// A key that is queued for a lock or election. If this value is dropped before [`QueuedKey::keep`] is called, because
 /// of an error or a client disconnect, the key is deleted.
 pub(super) struct QueuedKey {
-    claim: KeyGuard,
+    key_guard: KeyGuard,
     pub(super) key: Bytes,
     /// Revision that created the key.
     pub(super) created: i64,
@@ -70,20 +70,20 @@ impl QueuedKey {
         if tokio::time::timeout(client.frontend.config.request_timeout(), entering).await.is_err() {
             return Err(Error::Timeout.into());
         }
-        let (guard, cleanup) = oneshot::channel();
-        let claim = KeyGuard {
+        let (cleanup_sender, cleanup) = oneshot::channel();
+        let key_guard = KeyGuard {
             client: client.clone(),
             prefix,
             key,
             modified: 0,
-            cleanup_sender: Some(guard),
+            cleanup_sender: Some(cleanup_sender),
         };
         let (sender, receiver) = oneshot::channel();
         let client = client.clone();
         // Run in a separate task, so that the key is deleted even if the client disconnects before the outcome is
         // known.
         spans::spawn_local(async move {
-            let queued = claim.enqueue(lease, value, || sender.is_closed()).await;
+            let queued = key_guard.enqueue(lease, value, || sender.is_closed()).await;
             let _ = sender.send(queued);
             if let Ok(cleanup) = cleanup.await {
                 cleanup.finish(&client.frontend).await;
@@ -96,33 +96,34 @@ impl QueuedKey {
     /// `None` if the call did not have to wait.
     ///
     /// # Errors
-    /// Fails with the message `lost` if the key was deleted, for example because its lease expired.
-    pub(super) async fn wait(&mut self, lost: &str) -> Result<Option<i64>, Status> {
+    /// Fails with `lost_message` if the key was deleted, for example because its lease expired.
+    pub(super) async fn wait(&mut self, lost_message: &str) -> Result<Option<i64>, Status> {
         let mut waited = None;
         loop {
             let own =
                 pb::RangeRequest { key: self.key.clone(), keys_only: true, ..Default::default() };
             let (found, revision) =
-                read_linearizable(&self.claim.client, vec![own, self.predecessor_range()]).await?;
-            let [own, older] = <[Option<KeyValue>; 2]>::try_from(found).unwrap_or_default();
+                read_linearizable(&self.key_guard.client, vec![own, self.predecessor_range()])
+                    .await?;
+            let [own, predecessor] = <[Option<KeyValue>; 2]>::try_from(found).unwrap_or_default();
             let own = own.filter(|own| own.create_revision == self.created);
-            let modified = own.ok_or_else(|| Status::unknown(lost))?.mod_revision;
-            let is_last_writer = modified == self.claim.modified;
-            let Some(older) = older else {
-                if !is_last_writer && !self.claim.take_over(self.created).await? {
-                    return Err(Status::unknown(lost));
+            let modified = own.ok_or_else(|| Status::unknown(lost_message))?.mod_revision;
+            let is_last_writer = modified == self.key_guard.modified;
+            let Some(predecessor) = predecessor else {
+                if !is_last_writer && !self.key_guard.take_over(self.created).await? {
+                    return Err(Status::unknown(lost_message));
                 }
                 return Ok(waited.map(|()| revision));
             };
             if is_last_writer {
-                self.claim.record_put(LastPut {
+                self.key_guard.record_put(LastPut {
                     created: self.created,
                     modified,
                     precedes_win: true,
                 });
             }
             waited = Some(());
-            self.wait_for_deletion(older.key, revision).await?;
+            self.wait_for_deletion(predecessor.key, revision).await?;
         }
     }
 
@@ -134,23 +135,24 @@ impl QueuedKey {
             sort_order: SortOrder::Descend as i32,
             sort_target: SortTarget::Create as i32,
             max_create_revision: self.created - 1,
-            ..prefix_range(&self.claim.prefix)
+            ..prefix_range(&self.key_guard.prefix)
         }
     }
 
-    /// Waits until this key or its predecessor `older` is deleted, or until the watch ends.
-    async fn wait_for_deletion(&self, older: Bytes, revision: i64) -> Result<(), Status> {
-        let of = |key| pb::RangeRequest { key, ..Default::default() };
-        let watched = [of(older), of(self.key.clone())];
-        let mut watching =
-            KeyWatch::open(&self.claim.client, &watched, revision + 1, EventKind::Delete).await?;
+    /// Waits until this key or `predecessor` is deleted, or until the watch ends.
+    async fn wait_for_deletion(&self, predecessor: Bytes, revision: i64) -> Result<(), Status> {
+        let single_key = |key| pb::RangeRequest { key, ..Default::default() };
+        let watched = [single_key(predecessor), single_key(self.key.clone())];
+        let mut watch =
+            KeyWatch::open(&self.key_guard.client, &watched, revision + 1, EventKind::Delete)
+                .await?;
         // None means that a compaction has ended the watch. The caller reads again in any case.
-        watching.next().await.map(|_| ())
+        watch.next().await.map(|_| ())
     }
 
     /// Keeps the key after the end of the call.
     pub(super) fn keep(self) {
-        self.claim.client.frontend.held_keys.keep(&self.key, self.created);
+        self.key_guard.client.frontend.held_keys.keep(&self.key, self.created);
     }
 }
 
@@ -169,8 +171,8 @@ impl KeyGuard {
             ..Default::default()
         };
         while !is_cancelled() {
-            let (found, taken) = self.create_or_find(put.clone()).await?;
-            let created = found.as_ref().map_or(taken, |kv| kv.create_revision);
+            let (found, revision) = self.create_or_find(put.clone()).await?;
+            let created = found.as_ref().map_or(revision, |kv| kv.create_revision);
             let is_queued = match found {
                 None => true,
                 // A cancelled call must not put the key again, because the client's retry may now be using the key.
@@ -184,7 +186,12 @@ impl KeyGuard {
                 }
             };
             if is_queued {
-                return Ok(QueuedKey { claim: self, key, created, enqueued_revision: taken });
+                return Ok(QueuedKey {
+                    key_guard: self,
+                    key,
+                    created,
+                    enqueued_revision: revision,
+                });
             }
         }
         Err(Status::cancelled("context canceled"))
@@ -244,8 +251,8 @@ impl Drop for KeyGuard {
         let Some(last_put) = self.client.frontend.held_keys.leave(&self.key) else { return };
         let key = AbandonedKey { prefix: self.prefix.clone(), key: self.key.clone(), last_put };
         let cleanup = Cleanup::start(&self.client.frontend, key);
-        if let Some(guard) = self.cleanup_sender.take() {
-            let _ = guard.send(cleanup);
+        if let Some(cleanup_sender) = self.cleanup_sender.take() {
+            let _ = cleanup_sender.send(cleanup);
         }
     }
 }

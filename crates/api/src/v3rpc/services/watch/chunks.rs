@@ -37,9 +37,9 @@ impl Chunks {
     /// Estimates the size of the next chunk, so that its buffer can be preallocated. Growing the buffer would copy the
     /// events again.
     fn capacity(&self, bytes: usize) -> usize {
-        let later = self.replies.iter().flat_map(|reply| &reply.events);
+        let queued = self.replies.iter().flat_map(|reply| &reply.events);
         let mut capacity = 0;
-        for event in self.events.as_slice().iter().chain(later) {
+        for event in self.events.as_slice().iter().chain(queued) {
             if capacity >= bytes || event.len() >= bytes {
                 break;
             }
@@ -55,7 +55,7 @@ impl Chunks {
             return (event, 0, 0);
         }
         let mut out = BytesMut::with_capacity(self.capacity(bytes));
-        let mut begun = 0;
+        let mut started = 0;
         let mut events = 0;
         while out.len() < bytes && self.large.is_none() {
             if let Some(event) = self.events.next() {
@@ -66,22 +66,22 @@ impl Chunks {
                 } else {
                     self.large = Some(event);
                 }
-            } else if let Some(reply) = self.replies.get_mut(begun) {
+            } else if let Some(reply) = self.replies.get_mut(started) {
                 out.put_u8(0);
                 out.put_u32(reply.wire_len() as u32);
                 reply.head.write(&mut out);
-                begun += 1;
+                started += 1;
                 events += reply.events.len();
                 self.events = std::mem::take(&mut reply.events).into_iter();
             } else {
                 break;
             }
         }
-        self.replies.drain(..begun);
+        self.replies.drain(..started);
         if self.events.len() == 0 {
             self.events = IntoIter::default();
         }
-        (out.freeze(), begun, events)
+        (out.freeze(), started, events)
     }
 }
 
@@ -99,18 +99,19 @@ mod tests {
             head: WatchResponse { watch_id: 7, ..Default::default() },
             events: lengths.iter().map(|length| vec![*length as u8; *length].into()).collect(),
         });
-        let whole: Vec<u8> = replies.iter().flat_map(|reply| frame(reply).into_bytes()).collect();
+        let expected: Vec<u8> =
+            replies.iter().flat_map(|reply| frame(reply).into_bytes()).collect();
         for bytes in 1..300 {
             let mut chunks = Chunks { replies: replies.to_vec(), ..Chunks::default() };
             let mut sent = Vec::new();
             let mut position = MessagePosition::default();
             while !chunks.is_empty() {
-                let (chunk, begun, _) = chunks.next(bytes);
-                assert_eq!(position.advance(&chunk), begun as u64);
+                let (chunk, started, _) = chunks.next(bytes);
+                assert_eq!(position.advance(&chunk), started as u64);
                 assert_eq!(chunks.is_inside_message(), !position.is_at_boundary());
                 sent.extend(chunk);
             }
-            assert_eq!(sent, whole);
+            assert_eq!(sent, expected);
         }
     }
 }

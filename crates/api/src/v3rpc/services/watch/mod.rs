@@ -77,21 +77,21 @@ pub(crate) fn watch(
         fragment_bytes: frontend.config.message_limit(),
         group: network_thread::current(),
     }));
-    let moving = redirect::watch_move(&call, &stream);
+    let redirect_due = redirect::watch_move(&call, &stream);
     let agent = request.headers().get(USER_AGENT).and_then(|agent| agent.to_str().ok());
     let ignores_cancellations = agent.is_some_and(|agent| agent.contains("grpc-python/"));
     let ordered_progress = request.headers().get(ORDERED_PROGRESS).cloned();
     let reader = call.reader(request);
-    let watching = call.guard.on_watch_stream(&stream);
-    let own = Arc::clone(&stream);
+    let audit = call.guard.on_watch_stream(&stream);
+    let request_stream = Arc::clone(&stream);
     let window = ProgressWindow::new(&frontend, ordered_progress.is_some());
     let requests = handle_requests(
         Arc::clone(&frontend),
-        call.origin,
+        call.context,
         credentials,
         reader,
-        own,
-        watching,
+        request_stream,
+        audit,
         window,
     );
     let ticker = tick(Arc::clone(&frontend), Arc::clone(&stream));
@@ -107,9 +107,9 @@ pub(crate) fn watch(
         ignores_cancellations,
         chunks: Chunks::default(),
         spillable: None,
-        caller: call.origin.caller,
+        caller: call.context.caller,
         delay: None,
-        moving,
+        redirect_due,
         encoding,
     };
     let mut response = guard.stream(replies, encoding, deadline);
@@ -122,16 +122,16 @@ pub(crate) fn watch(
 /// Handles the client's requests. The response stream stays open after the client has half-closed the stream.
 async fn handle_requests(
     frontend: Arc<Frontend>,
-    origin: CallContext,
+    context: CallContext,
     credentials: Credentials,
     mut reader: MessageReader,
     stream: Arc<Stream>,
-    watching: crate::v3rpc::call::call_guard::WatchAudit,
+    audit: crate::v3rpc::call::call_guard::WatchAudit,
     mut window: ProgressWindow,
 ) -> Result<(), Status> {
     let mut has_caught_up = false;
     let mut compacted = CompactedTimer::new(&stream);
-    while let Some(body) = intake::next(&frontend, origin, &mut reader).await? {
+    while let Some(body) = intake::next(&frontend, context, &mut reader).await? {
         frontend.record_received(Method::Watch, body.len());
         let request: pb::WatchRequest = decode_streamed(Method::Watch, body)?;
         poll_fn(|cx| stream.poll_capacity(cx)).await;
@@ -146,8 +146,13 @@ async fn handle_requests(
                 }
                 let (api, result) = loop {
                     let api = frontend.serving().await?;
-                    let seen = api.member.reader.current_revision();
-                    match api.member.authorizer.create_watch(&stream, &credentials, seen, &create) {
+                    let revision = api.member.reader.current_revision();
+                    match api.member.authorizer.create_watch(
+                        &stream,
+                        &credentials,
+                        revision,
+                        &create,
+                    ) {
                         Err(Error::Stopped) => {}
                         result => break (api, result),
                     }
@@ -156,9 +161,9 @@ async fn handle_requests(
                     Ok(Ok(id)) => spans::watch(id, &create),
                     // The error response is already queued on the stream.
                     Ok(Err(_)) => {}
-                    Err(refused) => {
-                        watching.log_refusal(&api.member, &credentials, create, refused);
-                        stream.refuse(&watch_refusal(refused));
+                    Err(error) => {
+                        audit.log_refusal(&api.member, &credentials, create, error);
+                        stream.refuse(&watch_refusal(error));
                     }
                 }
                 compacted.start_if_needed(&stream, api.member.lifecycle.now());
@@ -215,7 +220,7 @@ struct WatchResponses {
     caller: CallerId,
     /// Set while a failpoint holds `chunks` back.
     delay: Option<Pin<Box<Sleep>>>,
-    moving: Option<WatchMove>,
+    redirect_due: Option<WatchMove>,
     encoding: Encoding,
 }
 
@@ -237,7 +242,10 @@ impl ChunkSource for WatchResponses {
             let mut last = None;
             let is_open = this.stream.poll_with_spill(cx, &header, CHUNK_BYTES, out, &mut last);
             if is_open.is_pending()
-                && this.moving.take_if(|moving| moving.as_mut().poll(cx).is_ready()).is_some()
+                && this
+                    .redirect_due
+                    .take_if(|redirect_due| redirect_due.as_mut().poll(cx).is_ready())
+                    .is_some()
             {
                 return Poll::Ready(Some(Err(Error::Redirect.into())));
             }
@@ -264,7 +272,7 @@ impl ChunkSource for WatchResponses {
 
     fn is_inside_message(&self) -> bool {
         self.chunks.is_inside_message()
-            || self.spillable.as_ref().is_some_and(|rest| rest.is_begun())
+            || self.spillable.as_ref().is_some_and(|message| message.is_begun())
     }
 
     fn compresses(&self) -> bool {
@@ -290,9 +298,9 @@ impl WatchResponses {
 
     fn poll_encode(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
         let started = Instant::now();
-        let part =
+        let share =
             self.frontend.memory.events / self.frontend.watch_streams.load(Ordering::Relaxed);
-        let bytes = part.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES);
+        let bytes = share.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES);
         let spillable = self.spillable.as_mut().filter(|_| self.chunks.is_empty());
         let compresses = self.encoding == Encoding::Gzip && spillable.is_none();
         let (chunk, replies, events) = match spillable {

@@ -159,7 +159,10 @@ mod tests {
         let cx = Context::from_waker(Waker::noop());
         let header = ResponseHeader::default();
         assert!(stream.poll_responses(&cx, &header, usize::MAX, &mut responses).is_ready());
-        responses[watchers..].iter().map(|it| it.head.header.unwrap().revision).collect()
+        responses[watchers..]
+            .iter()
+            .map(|response| response.head.header.unwrap().revision)
+            .collect()
     }
 
     #[tokio::test(start_paused = true)]

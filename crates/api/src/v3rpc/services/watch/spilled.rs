@@ -45,19 +45,19 @@ impl SpillableMessage {
         caller: CallerId,
         bytes: usize,
     ) -> Poll<Result<Bytes, Status>> {
-        let piece = match self.events.copy(bytes) {
-            Some(piece) => piece,
+        let chunk = match self.events.copy(bytes) {
+            Some(chunk) => chunk,
             None => {
                 let begin = || read(self.events.clone(), caller, bytes);
-                let piece = ready!(self.reading.get_or_insert_with(begin).as_mut().poll(cx));
+                let chunk = ready!(self.reading.get_or_insert_with(begin).as_mut().poll(cx));
                 self.reading = None;
-                piece?
+                chunk?
             }
         };
-        self.events.advance(piece.len());
+        self.events.advance(chunk.len());
         Poll::Ready(Ok(match self.head.take() {
-            Some(head) => [&head[..], &piece].concat().into(),
-            None => piece,
+            Some(head) => [&head[..], &chunk].concat().into(),
+            None => chunk,
         }))
     }
 }

@@ -42,17 +42,19 @@ pub(super) struct KeyWatch {
 }
 
 impl KeyWatch {
-    /// Watches `ranges` for changes from revision `from` on.
+    /// Watches `ranges` for changes from `start_revision` on.
     ///
     /// # Errors
     /// The caller may not read these keys.
     pub(super) async fn open(
         client: &Client,
         ranges: &[pb::RangeRequest],
-        from: i64,
-        change: EventKind,
+        start_revision: i64,
+        kind: EventKind,
     ) -> Result<Self, Status> {
-        let open = |api: Arc<Api>| async move { Self::open_on(&api, client, ranges, from, change) };
+        let open = |api: Arc<Api>| async move {
+            Self::open_on(&api, client, ranges, start_revision, kind)
+        };
         client.frontend.across_restarts(open).await?
     }
 
@@ -60,15 +62,15 @@ impl KeyWatch {
         api: &Api,
         client: &Client,
         ranges: &[pb::RangeRequest],
-        from: i64,
-        change: EventKind,
+        start_revision: i64,
+        kind: EventKind,
     ) -> Result<Self, Status> {
         let stream = api.member.hub.open_stream(Limits {
             outbox_bytes: OUTBOX_BYTES,
             fragment_bytes: api.config.message_limit(),
             group: network_thread::current(),
         });
-        let filters = match change {
+        let filters = match kind {
             EventKind::Put => vec![FilterType::Nodelete as i32],
             EventKind::Delete => vec![FilterType::Noput as i32],
             EventKind::Any => Vec::new(),
@@ -77,7 +79,7 @@ impl KeyWatch {
             let create = pb::WatchCreateRequest {
                 key: range.key.clone(),
                 range_end: range.range_end.clone(),
-                start_revision: from,
+                start_revision,
                 filters: filters.clone(),
                 ..Default::default()
             };

@@ -34,7 +34,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Memory reserved for a response that has not been built yet.
 pub(crate) enum Reservation {
     /// The response is expected to be sent without chunking.
-    Whole(Option<MemoryPermit>),
+    Unchunked(Option<MemoryPermit>),
     Chunked(MemoryPermit),
 }
 
@@ -42,10 +42,10 @@ impl Reservation {
     /// Reserves memory for a response of about `bytes`, if that is possible without waiting.
     pub(crate) fn try_acquire(api: &Api, caller: CallerId, bytes: usize) -> Option<Self> {
         if bytes <= SMALL_BYTES {
-            return Some(Self::Whole(None));
+            return Some(Self::Unchunked(None));
         }
         let fits = bytes <= api.memory.unchunked_bytes_max(caller);
-        fits.then(|| Self::Whole(Some(api.memory.unsent.force_acquire(caller, bytes))))
+        fits.then(|| Self::Unchunked(Some(api.memory.unsent.force_acquire(caller, bytes))))
     }
 
     /// Reserves memory for a response of about `bytes` bytes, waiting if necessary.
@@ -65,7 +65,7 @@ impl Reservation {
     /// Converts the reservation to a permit for sending `bytes` in chunks. `bytes` may differ from the estimate.
     pub(crate) fn into_permit(self, api: &Api, caller: CallerId, bytes: usize) -> MemoryPermit {
         match self {
-            Self::Whole(_) => api.memory.reads.force_acquire(caller, bytes),
+            Self::Unchunked(_) => api.memory.reads.force_acquire(caller, bytes),
             Self::Chunked(mut permit) => {
                 permit.resize(bytes);
                 permit
@@ -93,9 +93,9 @@ pub(crate) async fn check_size(
     if exceeded_limit(api, estimate.response_bytes).is_none() {
         return Ok(());
     }
-    let reading = Arc::clone(api);
+    let task_api = Arc::clone(api);
     let request = request();
-    let measure = move || reading.member.reader.txn_response_bytes(&request).map_err(read_error);
+    let measure = move || task_api.member.reader.txn_response_bytes(&request).map_err(read_error);
     match exceeded_limit(api, on_read_pool(caller, measure).await?) {
         None => Ok(()),
         Some(limit) => Err(Status::resource_exhausted(format!(
@@ -116,16 +116,16 @@ pub(crate) fn as_txn(op: pb::request_op::Request) -> pb::TxnRequest {
 /// Fails if the response exceeds the maximum message size.
 pub(crate) async fn send(
     api: Arc<Api>,
-    origin: CallContext,
+    context: CallContext,
     mut reserved: Reservation,
     response: impl Wire + Send + 'static,
 ) -> Result<Framed, Status> {
-    if let Reservation::Whole(permit) = &mut reserved {
+    if let Reservation::Unchunked(permit) = &mut reserved {
         // From here on, the actual response is counted instead of the reservation.
         *permit = None;
     }
     let bytes = response.wire_len();
-    let CallContext { caller, compresses, .. } = origin;
+    let CallContext { caller, compresses, .. } = context;
     if bytes <= SMALL_BYTES || bytes <= api.memory.unchunked_bytes_max(caller) {
         return respond(&response);
     }
@@ -145,11 +145,11 @@ pub(crate) async fn send_message(
     permit: MemoryPermit,
     mut message: Bytes,
 ) -> Result<Framed, Status> {
-    let sending = Arc::clone(&api);
-    let send = |to: Sender| async move {
-        to.send(Bytes::copy_from_slice(&message[..PREFIX_LEN])).await?;
+    let task_api = Arc::clone(&api);
+    let send = |sender: Sender| async move {
+        sender.send(Bytes::copy_from_slice(&message[..PREFIX_LEN])).await?;
         message.advance(PREFIX_LEN);
-        send_all(&sending, &to, permit, message).await
+        send_all(&task_api, &sender, permit, message).await
     };
     chunked::message(&api.memory, send).await
 }
@@ -161,15 +161,15 @@ pub(crate) async fn send_message(
 /// disk.
 pub(crate) async fn send_all(
     api: &Arc<Api>,
-    to: &Sender,
+    sender: &Sender,
     permit: MemoryPermit,
     data: Bytes,
 ) -> Result<(), Status> {
-    let Some((mut rest, mut permit)) = send_or_spill(api, to, permit, data).await? else {
+    let Some((mut rest, mut permit)) = send_or_spill(api, sender, permit, data).await? else {
         return Ok(());
     };
     permit.set_ttl(GRACE_PERIOD);
-    to.send_until(&mut rest, |_| permit.must_release()).await?;
+    sender.send_until(&mut rest, |_| permit.must_release()).await?;
     if rest.is_empty() {
         return Ok(());
     }
@@ -184,13 +184,13 @@ pub(crate) async fn send_all(
 /// Sends `data`, and spills it to disk if the permit must be released. Returns the remainder if spilling fails.
 pub(crate) async fn send_or_spill(
     api: &Arc<Api>,
-    to: &Sender,
+    sender: &Sender,
     mut permit: MemoryPermit,
     mut data: Bytes,
 ) -> Result<Option<(Bytes, MemoryPermit)>, Status> {
     permit.resize(data.len());
     permit.set_ttl(PERMIT_TTL);
-    to.send_with_permit(&mut data, &permit).await?;
+    sender.send_with_permit(&mut data, &permit).await?;
     if data.is_empty() {
         return Ok(None);
     }
@@ -198,11 +198,11 @@ pub(crate) async fn send_or_spill(
     let rest = data.clone();
     let bytes = data.len();
     let caller = permit.caller();
-    let write = move || Ok(spill.write(bytes, &|at| rest.slice(at)));
+    let write = move || Ok(spill.write(bytes, &|range| rest.slice(range)));
     match on_read_pool_with_cost(caller, bytes, write).await? {
         Ok(spilled) => {
             drop((data, permit));
-            send_spilled(to, caller, spilled.into(), bytes).await.map(|()| None)
+            send_spilled(sender, caller, spilled.into(), bytes).await.map(|()| None)
         }
         Err(error) => {
             tracing::debug!(%error, "cannot spill a large response to disk");
@@ -212,25 +212,26 @@ pub(crate) async fn send_or_spill(
 }
 
 async fn send_spilled(
-    to: &Sender,
+    sender: &Sender,
     caller: CallerId,
     spilled: Arc<dyn SpilledBytes>,
     bytes: usize,
 ) -> Result<(), Status> {
-    let mut at = 0;
-    while at < bytes {
-        to.ready().await?;
+    let mut offset = 0;
+    while offset < bytes {
+        sender.ready().await?;
         let spilled = Arc::clone(&spilled);
-        let most = to.chunk_bytes();
-        let piece = on_read_pool_with_cost(caller, most, move || Ok(spilled.read(at, most)))
-            .await?
-            .map_err(|error| {
-                Status::unavailable(format!(
-                    "etched: cannot read a large response back from disk: {error}"
-                ))
-            })?;
-        at += piece.len();
-        to.send(piece).await?;
+        let max_bytes = sender.chunk_bytes();
+        let chunk =
+            on_read_pool_with_cost(caller, max_bytes, move || Ok(spilled.read(offset, max_bytes)))
+                .await?
+                .map_err(|error| {
+                    Status::unavailable(format!(
+                        "etched: cannot read a large response back from disk: {error}"
+                    ))
+                })?;
+        offset += chunk.len();
+        sender.send(chunk).await?;
     }
     Ok(())
 }

@@ -19,10 +19,10 @@ pub(super) fn render(text: &mut String, api: &Api) {
     let repairs = &api.member.repair.past_repairs;
     text.push_str(&metrics(repairs, false));
     let connected_since = |id| api.member.peers.active_since(id);
-    let others = api.member.repair.peers_under_repair(connected_since).into_iter();
-    let others = others.map(|id| (format!("peer=\"{id:x}\""), 1));
+    let repairing = api.member.repair.peers_under_repair(connected_since).into_iter();
+    let repairing = repairing.map(|id| (format!("peer=\"{id:x}\""), 1));
     let help = "1 for each peer that has asked this member to help with a repair.";
-    family(text, "peer_repair_in_progress", "gauge", help, others);
+    family(text, "peer_repair_in_progress", "gauge", help, repairing);
     let waiting = api.member.repair.peers_waiting(&api.member.config, connected_since).into_iter();
     let waiting = waiting.map(|(id, reason)| (format!("peer=\"{id:x}\",reason=\"{reason}\""), 1));
     family(
@@ -37,11 +37,11 @@ pub(super) fn render(text: &mut String, api: &Api) {
     let help = "Median delay of the most recent raft ticks.";
     Family::new(text, "etched_recent_tick_delay_seconds", "gauge", help)
         .sample("", delay.as_secs_f64());
-    let compacts = api.member.config.auto_compaction != AutoCompaction::Off
+    let auto_compacts = api.member.config.auto_compaction != AutoCompaction::Off
         || api.member.config.has(Gate::CompactNearQuota);
     let help = "1 if this member is configured to compact the history automatically, otherwise 0.";
     Family::new(text, "etched_auto_compaction_enabled", "gauge", help)
-        .sample("", u8::from(compacts));
+        .sample("", u8::from(auto_compacts));
     let flags = setting_warnings::flags(&api.member);
     let flags = flags.map(|flag| (format!("setting=\"{flag}\""), 1));
     let help = "1 for each setting of this member that is unsafe or does not match the cluster.";
@@ -63,7 +63,7 @@ pub(super) fn render(text: &mut String, api: &Api) {
         "audit_lines_total",
         "counter",
         help,
-        counts.map(|of| (String::new(), of.written)),
+        counts.map(|counts| (String::new(), counts.written)),
     );
     let help = "Lines that the audit log has dropped.";
     let dropped = counts.map(|counts| (String::new(), counts.dropped));
@@ -75,14 +75,14 @@ fn conditions(text: &mut String, api: &Api) {
     let member = &api.member;
     let metrics = &member.metrics;
     let is_forced = member.config.force_new_cluster || metrics.has_force_flag.load(Relaxed);
-    let is_alone = member.cluster.members().len() < 2;
+    let is_single_member = member.cluster.members().len() < 2;
     let has_removed_quorum = metrics.forced_start.has_removed_quorum(member.member_id);
     let states = [
         (Condition::AuthDisabled, root_user::is_unprotected(&member.config, &member.auth)),
         (Condition::DirectoryGone, member.store.lacks_directory()),
         (Condition::FileGone, member.store.lacks_file()),
-        (Condition::ForceNewCluster, is_forced && !is_alone),
-        (Condition::MembersForcedOut, has_removed_quorum && is_alone),
+        (Condition::ForceNewCluster, is_forced && !is_single_member),
+        (Condition::MembersForcedOut, has_removed_quorum && is_single_member),
         (Condition::MemoryLow, metrics.is_memory_low.load(Relaxed)),
         (Condition::TokenKeysUnusable, member.auth.has_unusable_key_files()),
         (Condition::WalCannotGrow, metrics.is_wal_blocked.load(Relaxed)),
@@ -94,16 +94,16 @@ fn certificates(text: &mut String, api: &Api) {
     let mut expiries = Vec::new();
     let mut warnings = Vec::new();
     let mut invalid_authorities = Vec::new();
-    let mut refusals = Vec::new();
-    for side in api.certificate_expiries() {
-        let port = format!("port=\"{}\"", side.port);
-        expiries.extend(side.own.map(|time| (port.clone(), time)));
-        for (kind, name, time) in side.others {
+    let mut reload_failures = Vec::new();
+    for certificates in api.certificate_expiries() {
+        let port = format!("port=\"{}\"", certificates.port);
+        expiries.extend(certificates.own.map(|time| (port.clone(), time)));
+        for (kind, name, time) in certificates.others {
             expiries.push((format!("kind=\"{kind}\",name=\"{name}\",{port}"), time));
         }
-        warnings.push((port.clone(), u8::from(side.expires_soon)));
-        invalid_authorities.push((port.clone(), u8::from(side.lacks_valid_authority)));
-        refusals.push((port, u8::from(side.has_refused_files)));
+        warnings.push((port.clone(), u8::from(certificates.expires_soon)));
+        invalid_authorities.push((port.clone(), u8::from(certificates.lacks_valid_authority)));
+        reload_failures.push((port, u8::from(certificates.has_refused_files)));
     }
     let help = "Unix time at which a certificate expires. The member's own certificate has no kind or name label.";
     family(text, "certificate_expiry_timestamp_seconds", "gauge", help, expiries);
@@ -112,21 +112,27 @@ fn certificates(text: &mut String, api: &Api) {
     let help = "1 if no certificate in the CA file is valid now.";
     family(text, "certificate_authorities_invalid", "gauge", help, invalid_authorities);
     let help = "1 if a changed TLS file is unusable, so that its previous contents remain in use.";
-    family(text, "certificate_reload_failed", "gauge", help, refusals);
+    family(text, "certificate_reload_failed", "gauge", help, reload_failures);
 }
 
 fn clients(text: &mut String, api: &Api) {
     let loads = api.clients.loads();
-    let all = || loads.iter().map(|load| (format!("client=\"{}\"", load.client), load));
+    let labeled = || loads.iter().map(|load| (format!("client=\"{}\"", load.client), load));
     let help = "gRPC requests, by client address.";
-    family(text, "client_requests_total", "counter", help, all().map(|(at, of)| (at, of.requests)));
+    family(
+        text,
+        "client_requests_total",
+        "counter",
+        help,
+        labeled().map(|(labels, load)| (labels, load.requests)),
+    );
     let help = "Bytes of requests from each client, excluding watches and lease renewals.";
-    let received = all().map(|(labels, load)| (labels, load.received_bytes));
+    let received = labeled().map(|(labels, load)| (labels, load.received_bytes));
     family(text, "client_received_bytes_total", "counter", help, received);
     let help = "Bytes of responses and watch events sent to each client.";
-    let sent = all().map(|(labels, load)| (labels, load.sent_bytes));
+    let sent = labeled().map(|(labels, load)| (labels, load.sent_bytes));
     family(text, "client_sent_bytes_total", "counter", help, sent);
-    let backlogs = || all().filter_map(|(labels, load)| Some((labels, load.backlog?)));
+    let backlogs = || labeled().filter_map(|(labels, load)| Some((labels, load.backlog?)));
     let help = "Watchers of each client that have fallen behind the current revision.";
     let slow = backlogs().map(|(labels, backlog)| (labels, backlog.slow_watchers));
     family(text, "client_slow_watchers", "gauge", help, slow);
