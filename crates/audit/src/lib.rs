@@ -185,7 +185,7 @@ impl Audit {
         let is_included =
             |key: &Bytes| !self.0.excluded.iter().any(|prefix| key.starts_with(prefix));
         let keys: Vec<Bytes> = keys.filter(is_included).collect();
-        let named = match keys.iter().min().zip(keys.iter().max()) {
+        let accesses = match keys.iter().min().zip(keys.iter().max()) {
             Some((first, last)) if keys.len() > DELETED_KEYS_MAX => {
                 let end = [&last[..], &[0]].concat().into();
                 vec![
@@ -195,10 +195,10 @@ impl Audit {
             }
             _ => keys
                 .into_iter()
-                .map(|key| KeyAccess::one(Operation::Delete, key).with_deleted(1))
+                .map(|key| KeyAccess::single(Operation::Delete, key).with_deleted(1))
                 .collect(),
         };
-        for part in named.chunks(LINE_KEYS_MAX) {
+        for batch in accesses.chunks(LINE_KEYS_MAX) {
             let mut line = Line::new(&self.0.member);
             line.origin(&deletion.user, None);
             line.text("call", "KeysDeleted");
@@ -208,7 +208,7 @@ impl Audit {
             if deletion.is_replayed {
                 line.field("replayed", &FieldValue::Bool(true));
             }
-            line.keys(part);
+            line.keys(batch);
             line.done(deletion.revision);
             self.0.queue.push(&line.finish());
         }
@@ -225,24 +225,24 @@ impl Audit {
     }
 
     fn log_lease_end(&self, cause: &Cause, lease: i64, keys: &[Bytes], revision: i64) {
-        let nobody = Origin::default();
+        let anonymous = Origin::default();
         let (call, origin) = match cause {
-            Cause::Expiry => ("LeaseExpired", &nobody),
+            Cause::Expiry => ("LeaseExpired", &anonymous),
             Cause::Call(origin) => ("LeaseRevoke", origin),
             Cause::Unknown(origin) => ("LeaseEnded", origin),
         };
-        for part in keys.chunks(LINE_KEYS_MAX).chain(keys.is_empty().then_some(keys)) {
+        for batch in keys.chunks(LINE_KEYS_MAX).chain(keys.is_empty().then_some(keys)) {
             let deleted =
-                |key: &Bytes| KeyAccess::one(Operation::Delete, key.clone()).with_deleted(1);
-            let mut part = part.iter().map(deleted).collect();
-            if !self.retain_included(&mut part) {
+                |key: &Bytes| KeyAccess::single(Operation::Delete, key.clone()).with_deleted(1);
+            let mut batch = batch.iter().map(deleted).collect();
+            if !self.retain_included(&mut batch) {
                 continue;
             }
             let mut line = Line::new(&self.0.member);
             line.origin(&origin.user, origin.address);
             line.text("call", call);
             line.field("lease", &subject::lease_id_field(lease));
-            line.keys(&part);
+            line.keys(&batch);
             line.done(revision);
             self.0.queue.push(&line.finish());
         }
@@ -260,9 +260,9 @@ impl Audit {
 
     /// Removes the excluded keys. Returns false if there were keys and all of them were excluded.
     fn retain_included(&self, keys: &mut Vec<KeyAccess>) -> bool {
-        let had_none = keys.is_empty();
+        let was_empty = keys.is_empty();
         keys.retain(|keys| !self.0.excluded.iter().any(|prefix| keys.is_within(prefix)));
-        had_none || !keys.is_empty()
+        was_empty || !keys.is_empty()
     }
 }
 

@@ -36,7 +36,7 @@ pub(crate) struct KeyAccess {
 }
 
 impl KeyAccess {
-    pub(crate) const fn one(operation: Operation, key: Bytes) -> Self {
+    pub(crate) const fn single(operation: Operation, key: Bytes) -> Self {
         Self::range(operation, key, Bytes::new())
     }
 
@@ -59,9 +59,11 @@ impl KeyAccess {
             ([], _) => true,
             ([0], _) | (_, None) => false,
             (end, Some((last, before))) => {
-                let is_next = |byte: &u8| Some(*byte) == last.checked_add(1);
+                let is_successor = |byte: &u8| Some(*byte) == last.checked_add(1);
                 end.starts_with(prefix)
-                    || end.split_last().is_some_and(|(byte, rest)| rest == before && is_next(byte))
+                    || end
+                        .split_last()
+                        .is_some_and(|(byte, rest)| rest == before && is_successor(byte))
             }
         };
         self.operation != Operation::Permission && self.key.starts_with(prefix) && ends_inside
@@ -111,10 +113,10 @@ impl Line {
         }
     }
 
-    pub(crate) fn keys(&mut self, all: &[KeyAccess]) {
-        for (position, keys) in all.iter().enumerate() {
+    pub(crate) fn keys(&mut self, accesses: &[KeyAccess]) {
+        for (position, access) in accesses.iter().enumerate() {
             self.0.push_str(if position == 0 { ",\"keys\":[{\"op\":\"" } else { ",{\"op\":\"" });
-            self.0.push_str(match keys.operation {
+            self.0.push_str(match access.operation {
                 Operation::Put => "put",
                 Operation::Delete => "delete",
                 Operation::Read => "read",
@@ -123,15 +125,15 @@ impl Line {
                 Operation::Permission => "permission",
             });
             self.0.push_str("\",\"key\":");
-            self.quote(&keys.key);
-            if !keys.range_end.is_empty() {
+            self.quote(&access.key);
+            if !access.range_end.is_empty() {
                 self.name("range_end");
-                self.quote(&keys.range_end);
+                self.quote(&access.range_end);
             }
-            if let Some(count) = keys.deleted {
+            if let Some(count) = access.deleted {
                 self.field("deleted", &FieldValue::Number(count));
             }
-            self.0.push_str(if position + 1 == all.len() { "}]" } else { "}" });
+            self.0.push_str(if position + 1 == accesses.len() { "}]" } else { "}" });
         }
     }
 

@@ -149,11 +149,11 @@ impl Writer {
         let mut rest = lines.as_bytes();
         let mut counts = Counts::default();
         while !rest.is_empty() {
-            let least = rest.len().min(WRITE_BYTES) - 1;
-            let end = rest[least..].iter().position(|byte| *byte == b'\n');
-            let (part, after) = rest.split_at(end.map_or(rest.len(), |end| least + end + 1));
-            let count = part.iter().filter(|byte| **byte == b'\n').count() as u64;
-            *(if self.write(part) { &mut counts.written } else { &mut counts.dropped }) += count;
+            let min_end = rest.len().min(WRITE_BYTES) - 1;
+            let end = rest[min_end..].iter().position(|byte| *byte == b'\n');
+            let (chunk, after) = rest.split_at(end.map_or(rest.len(), |end| min_end + end + 1));
+            let count = chunk.iter().filter(|byte| **byte == b'\n').count() as u64;
+            *(if self.write(chunk) { &mut counts.written } else { &mut counts.dropped }) += count;
             rest = after;
         }
         counts

@@ -35,8 +35,8 @@ impl Revocations {
     pub(crate) fn remove_call(&self, lease: i64, origin: &Origin) {
         let mut calls = self.calls.lock();
         let Some(origins) = calls.get_mut(&lease) else { return };
-        if let Some(place) = origins.iter().position(|other| other == origin) {
-            origins.remove(place);
+        if let Some(index) = origins.iter().position(|other| other == origin) {
+            origins.remove(index);
         }
         if origins.is_empty() {
             calls.remove(&lease);

@@ -146,7 +146,7 @@ impl Subject {
         Some(match method_name(call.method) {
             "Put" => {
                 let put: pb::PutRequest = call.request()?;
-                self.with_lease(put.lease).with_keys(KeyAccess::one(Operation::Put, put.key))
+                self.with_lease(put.lease).with_keys(KeyAccess::single(Operation::Put, put.key))
             }
             "DeleteRange" => {
                 self.with_keys(deletion(&call.request()?, call.decode_response().as_ref()))
@@ -179,8 +179,9 @@ impl Subject {
         let response: Option<pb::TxnResponse> = call.decode_response();
         add_operations(&txn, response.as_ref(), &mut self.keys);
         if self.keys.is_empty() {
-            let compared =
-                |one: pb::Compare| KeyAccess::range(Operation::Compare, one.key, one.range_end);
+            let compared = |compare: pb::Compare| {
+                KeyAccess::range(Operation::Compare, compare.key, compare.range_end)
+            };
             self.keys.extend(txn.compare.into_iter().map(compared));
         }
         self.fields
@@ -205,9 +206,10 @@ impl Subject {
     /// A participant's key in a lock or election consists of the name, a slash and the lease id.
     fn describe_lock_or_election(self, call: &Call<'_>) -> Option<Self> {
         let join = |subject: Self, name: Bytes, lease: i64, key: Option<Bytes>| {
-            let own = if lease == 0 { String::new() } else { format!("{lease:x}") };
-            let key = key.unwrap_or_else(|| [&name[..], b"/", own.as_bytes()].concat().into());
-            subject.with_lease(lease).with_keys(KeyAccess::one(Operation::Put, key))
+            let lease_hex = if lease == 0 { String::new() } else { format!("{lease:x}") };
+            let key =
+                key.unwrap_or_else(|| [&name[..], b"/", lease_hex.as_bytes()].concat().into());
+            subject.with_lease(lease).with_keys(KeyAccess::single(Operation::Put, key))
         };
         Some(match method_name(call.method) {
             "Lock" => {
@@ -218,24 +220,32 @@ impl Subject {
             }
             "Campaign" => {
                 let campaign: v3electionpb::CampaignRequest = call.request()?;
-                let won = call.decode_response::<v3electionpb::CampaignResponse>();
-                join(self, campaign.name, campaign.lease, won.and_then(|won| Some(won.leader?.key)))
+                let response = call.decode_response::<v3electionpb::CampaignResponse>();
+                join(
+                    self,
+                    campaign.name,
+                    campaign.lease,
+                    response.and_then(|response| Some(response.leader?.key)),
+                )
             }
             "Unlock" => {
                 let key = call.request::<v3lockpb::UnlockRequest>()?.key;
-                self.with_keys(KeyAccess::one(Operation::Delete, key))
+                self.with_keys(KeyAccess::single(Operation::Delete, key))
             }
             "Proclaim" => {
                 let leader = call.request::<v3electionpb::ProclaimRequest>()?.leader?;
-                self.with_keys(KeyAccess::one(Operation::Put, leader.key))
+                self.with_keys(KeyAccess::single(Operation::Put, leader.key))
             }
             "Resign" => {
                 let leader = call.request::<v3electionpb::ResignRequest>()?.leader?;
-                self.with_keys(KeyAccess::one(Operation::Delete, leader.key))
+                self.with_keys(KeyAccess::single(Operation::Delete, leader.key))
             }
             _ => {
                 let name = call.request::<v3electionpb::LeaderRequest>()?.name;
-                self.with_keys(KeyAccess::one(Operation::Read, [&name[..], b"/"].concat().into()))
+                self.with_keys(KeyAccess::single(
+                    Operation::Read,
+                    [&name[..], b"/"].concat().into(),
+                ))
             }
         })
     }
@@ -278,27 +288,27 @@ impl Subject {
     }
 
     fn describe_cluster(self, call: &Call<'_>) -> Option<Self> {
-        let of = |subject: Self, id| subject.with("member_id", member_id_field(id));
+        let with_member = |subject: Self, id| subject.with("member_id", member_id_field(id));
         Some(match method_name(call.method) {
             "MemberAdd" => {
                 let add: pb::MemberAddRequest = call.request()?;
                 let added = call
                     .decode_response::<pb::MemberAddResponse>()
                     .and_then(|response| response.member);
-                let subject = added.iter().map(|new| new.id).fold(self, of);
+                let subject = added.iter().map(|new| new.id).fold(self, with_member);
                 subject.peer_urls(&add.peer_ur_ls).with("learner", FieldValue::Bool(add.is_learner))
             }
             "MemberUpdate" => {
                 let update: pb::MemberUpdateRequest = call.request()?;
-                of(self, update.id).peer_urls(&update.peer_ur_ls)
+                with_member(self, update.id).peer_urls(&update.peer_ur_ls)
             }
-            "MemberRemove" => of(self, call.request::<pb::MemberRemoveRequest>()?.id),
-            "MemberPromote" => of(self, call.request::<pb::MemberPromoteRequest>()?.id),
-            "MoveLeader" => of(self, call.request::<pb::MoveLeaderRequest>()?.target_id),
+            "MemberRemove" => with_member(self, call.request::<pb::MemberRemoveRequest>()?.id),
+            "MemberPromote" => with_member(self, call.request::<pb::MemberPromoteRequest>()?.id),
+            "MoveLeader" => with_member(self, call.request::<pb::MoveLeaderRequest>()?.target_id),
             "Alarm" => {
                 let alarm: pb::AlarmRequest = call.request()?;
                 let is_read = alarm.action == pb::alarm_request::AlarmAction::Get as i32;
-                of(Self { is_read, ..self }, alarm.member_id)
+                with_member(Self { is_read, ..self }, alarm.member_id)
                     .text("action", alarm.action().as_str_name())
                     .text("alarm", alarm.alarm().as_str_name())
             }
@@ -354,17 +364,21 @@ fn add_operations(
         None => [&txn.success, &txn.failure],
     };
     for (position, operation) in branches.into_iter().flatten().enumerate() {
-        let own = response.and_then(|response| response.responses.get(position)?.response.as_ref());
-        match (&operation.request, own) {
+        let op_response =
+            response.and_then(|response| response.responses.get(position)?.response.as_ref());
+        match (&operation.request, op_response) {
             (Some(Request::RequestPut(put)), _) => {
-                keys.push(KeyAccess::one(Operation::Put, put.key.clone()));
+                keys.push(KeyAccess::single(Operation::Put, put.key.clone()));
             }
-            (Some(Request::RequestDeleteRange(one)), Some(Response::ResponseDeleteRange(own))) => {
-                keys.push(deletion(one, Some(own)));
+            (
+                Some(Request::RequestDeleteRange(delete)),
+                Some(Response::ResponseDeleteRange(op_response)),
+            ) => {
+                keys.push(deletion(delete, Some(op_response)));
             }
-            (Some(Request::RequestDeleteRange(one)), _) => keys.push(deletion(one, None)),
-            (Some(Request::RequestTxn(inner)), Some(Response::ResponseTxn(own))) => {
-                add_operations(inner, Some(own), keys);
+            (Some(Request::RequestDeleteRange(delete)), _) => keys.push(deletion(delete, None)),
+            (Some(Request::RequestTxn(inner)), Some(Response::ResponseTxn(op_response))) => {
+                add_operations(inner, Some(op_response), keys);
             }
             (Some(Request::RequestTxn(inner)), _) => add_operations(inner, None, keys),
             (Some(Request::RequestRange(range)), None) => keys.push(read(range)),

@@ -19,7 +19,7 @@ struct Output(mpsc::Sender<Vec<u8>>, Option<mpsc::Receiver<bool>>);
 
 impl Write for Output {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.1.as_ref().is_some_and(|works| works.recv() == Ok(false)) {
+        if self.1.as_ref().is_some_and(|write_results| write_results.recv() == Ok(false)) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.0.send(bytes.to_vec()).map(|()| bytes.len()).map_err(io::Error::other)
@@ -30,18 +30,20 @@ impl Write for Output {
     }
 }
 
-fn start(works: Option<mpsc::Receiver<bool>>) -> (Audit, mpsc::Receiver<Vec<u8>>) {
+fn start(write_results: Option<mpsc::Receiver<bool>>) -> (Audit, mpsc::Receiver<Vec<u8>>) {
     let (sender, written) = mpsc::channel();
-    let audit = Audit::start("m", vec![b"/leases/".to_vec()], Box::new(Output(sender, works)));
-    (audit.expect("a thread"), written)
+    let audit =
+        Audit::start("m", vec![b"/leases/".to_vec()], Box::new(Output(sender, write_results)));
+    (audit.expect("the thread starts"), written)
 }
 
 /// Closes the audit log and returns all its lines.
 fn lines((audit, written): (Audit, mpsc::Receiver<Vec<u8>>)) -> Vec<Value> {
     drop(audit);
-    let text = String::from_utf8(written.iter().flatten().collect()).expect("text");
+    let text =
+        String::from_utf8(written.iter().flatten().collect()).expect("the text is valid UTF-8");
     let lines = text.lines().filter(|line| !line.is_empty());
-    lines.map(|line| serde_json::from_str(line).expect("JSON")).collect()
+    lines.map(|line| serde_json::from_str(line).expect("the line is valid JSON")).collect()
 }
 
 fn put(audit: &Audit, key: &[u8], outcome: Outcome<'_>) {
@@ -89,28 +91,31 @@ fn lease_end_with_many_keys_is_split_into_lines_on_the_proposing_member() {
     for request in [other + 1, own + 1, own + 2] {
         log.0.on_applied(7, request, &notice, 5);
     }
-    let told = |line: &Value| json!([line["call"], line["keys"].as_array().map(Vec::len)]);
+    let summarize = |line: &Value| json!([line["call"], line["keys"].as_array().map(Vec::len)]);
     let expected =
         json!([["LeaseExpired", 500], ["LeaseExpired", 1], ["LeaseEnded", 500], ["LeaseEnded", 1]]);
-    assert_eq!(lines(log).iter().map(told).collect::<Value>(), expected);
+    assert_eq!(lines(log).iter().map(summarize).collect::<Value>(), expected);
 }
 
 #[test]
 fn hanging_or_failing_output_does_not_block_and_counts_dropped_lines() {
-    let (works, responses) = mpsc::channel();
-    let (audit, written) = start(Some(responses));
+    let (write_results, results) = mpsc::channel();
+    let (audit, written) = start(Some(results));
     let total = 3 * queue::WAITING_BYTES_MAX / 4000;
     (0..total).for_each(|_| put(&audit, &[b'k'; 4000], DONE));
     let full = audit.counts().dropped;
     assert!(full > 0);
-    works.send(false).expect("the output");
-    drop(works);
+    write_results.send(false).expect("the output is still open");
+    drop(write_results);
     let mut seen = 0;
     let mut dropped = 0;
     while seen + dropped < total as u64 {
-        let part = String::from_utf8(written.recv().expect("a write")).expect("text");
+        let part = String::from_utf8(written.recv().expect("the audit thread writes more lines"))
+            .expect("the text is valid UTF-8");
         for line in part.lines().filter(|line| !line.is_empty()) {
-            match serde_json::from_str::<Value>(line).expect("JSON")["dropped"].as_u64() {
+            match serde_json::from_str::<Value>(line).expect("the line is valid JSON")["dropped"]
+                .as_u64()
+            {
                 Some(count) => dropped += count,
                 None => seen += 1,
             }

@@ -37,8 +37,8 @@ fn run_server() -> ExitCode {
         std::env::args_os().map(OsString::into_string).collect();
     let arguments = match arguments {
         Ok(arguments) => arguments,
-        Err(bad) => {
-            return usage_error(&ArgumentError::Encoding(bad.to_string_lossy().into_owned()));
+        Err(invalid) => {
+            return usage_error(&ArgumentError::Encoding(invalid.to_string_lossy().into_owned()));
         }
     };
     if let Some(code) = proxies::run(&arguments) {
@@ -68,9 +68,9 @@ fn run_server() -> ExitCode {
 
 /// Makes a panic in any thread end the process, as it does in a release build. Cargo builds tests with unwinding.
 fn abort_on_panic() {
-    let print = std::panic::take_hook();
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        print(panic);
+        default_hook(panic);
         std::process::abort();
     }));
 }
@@ -100,10 +100,10 @@ pub enum Plan {
 
 /// Decides what to do for these arguments, which start with the program name.
 pub fn plan(arguments: &[String], environment: &Environment) -> Plan {
-    let given = arguments.get(1..).unwrap_or_default();
+    let args = arguments.get(1..).unwrap_or_default();
     let mut values = Values::default();
-    let words = match arguments::parse(given, &mut values) {
-        Ok(words) => words,
+    let positionals = match arguments::parse(args, &mut values) {
+        Ok(positionals) => positionals,
         Err(ArgumentError::Help) => {
             return Plan::Print {
                 out: help::flags(),
@@ -120,7 +120,7 @@ pub fn plan(arguments: &[String], environment: &Environment) -> Plan {
         }
     };
     dispatcher::with_default(&bootstrap, || {
-        if let Some(word) = words.first() {
+        if let Some(word) = positionals.first() {
             return refuse(arguments, Failure::UnexpectedArgument(word.clone()));
         }
         if values.bool("version") {

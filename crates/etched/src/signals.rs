@@ -14,9 +14,9 @@ const IGNORED: [i32; 8] = [SIGUSR1, SIGUSR2, SIGALRM, SIGVTALRM, SIGIO, SIGPWR, 
 
 /// Installs handlers that ignore these signals.
 pub(crate) fn ignore() {
-    let noted = Arc::new(AtomicBool::new(false));
+    let received = Arc::new(AtomicBool::new(false));
     for signal in IGNORED {
-        if let Err(error) = signal_hook::flag::register(signal, Arc::clone(&noted)) {
+        if let Err(error) = signal_hook::flag::register(signal, Arc::clone(&received)) {
             warn!(signal, error = %error, "a signal cannot be ignored");
         }
     }

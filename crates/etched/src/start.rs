@@ -56,11 +56,11 @@ pub fn start(mut settings: Settings) -> ExitCode {
 
 /// Whether the directory contains a WAL file. An empty directory, such as a new volume, does not count.
 pub(crate) fn has_log(dir: &Path) -> bool {
-    let is_part = |entry: std::io::Result<std::fs::DirEntry>| {
+    let is_segment = |entry: std::io::Result<std::fs::DirEntry>| {
         entry
             .is_ok_and(|entry| entry.path().extension().is_some_and(|extension| extension == "wal"))
     };
-    std::fs::read_dir(dir).is_ok_and(|mut entries| entries.any(is_part))
+    std::fs::read_dir(dir).is_ok_and(|mut entries| entries.any(is_segment))
 }
 
 fn open_audit_log(options: &AuditOptions) -> Result<AuditLog, OutputError> {
@@ -78,8 +78,9 @@ mod tests {
     #[test]
     fn library_defaults_match_command_line_defaults() {
         let values = Values::default();
-        let logging = settings::logging(&values).expect("the defaults");
-        let command = Settings::new(&values, logging).expect("the defaults").config;
+        let logging = settings::logging(&values).expect("the default settings are valid");
+        let command =
+            Settings::new(&values, logging).expect("the default settings are valid").config;
         // The command sets these two values explicitly, while the library leaves them implicit.
         let mut library =
             Config { initial_cluster: command.initial_cluster.clone(), ..Config::default() };

@@ -45,7 +45,7 @@ struct Fields {
 impl Fields {
     fn add(&mut self, name: &'static str, value: impl Serialize) {
         let value =
-            serde_json::to_string(&value).expect("texts, numbers and lists have a JSON form");
+            serde_json::to_string(&value).expect("strings, numbers and lists always serialize");
         if !self.text.is_empty() {
             self.text.push(',');
         }
@@ -56,8 +56,8 @@ impl Fields {
     /// Adds each flag under its own name, or under the name that etcd logs it with.
     fn flags<const N: usize>(&mut self, values: &Values, names: [&'static str; N]) {
         for name in names {
-            let otherwise = RENAMED_FIELDS.iter().find(|(flag, _)| *flag == name);
-            self.value(otherwise.map_or(name, |(_, field)| field), values.value(name));
+            let renamed = RENAMED_FIELDS.iter().find(|(flag, _)| *flag == name);
+            self.value(renamed.map_or(name, |(_, field)| field), values.value(name));
             self.names.insert(name);
         }
     }
@@ -131,11 +131,11 @@ impl Fields {
 
     fn add_cluster(&mut self, settings: &Settings, values: &Values, initialized: bool) {
         // A member that has a WAL ignores the bootstrap settings.
-        let only_new = |text: &str| if initialized { String::new() } else { text.to_owned() };
+        let if_new_member = |text: &str| if initialized { String::new() } else { text.to_owned() };
         let quota = settings.config.quota_bytes;
-        self.add("initial-cluster", only_new(&settings.initial_cluster));
+        self.add("initial-cluster", if_new_member(&settings.initial_cluster));
         self.flags(values, ["initial-cluster-state"]);
-        self.add("initial-cluster-token", only_new(values.text("initial-cluster-token")));
+        self.add("initial-cluster-token", if_new_member(values.text("initial-cluster-token")));
         self.add(
             "quota-backend-bytes",
             quota.map_or(-1, |quota| i64::try_from(quota).unwrap_or(i64::MAX)),
@@ -148,18 +148,18 @@ impl Fields {
 
     fn add_checks(&mut self, settings: &Settings, values: &Values) {
         let gates = values.gates();
-        let keep = match settings.config.auto_compaction {
+        let retention = match settings.config.auto_compaction {
             AutoCompaction::Off => "0s".to_owned(),
             AutoCompaction::Periodic(period) => format_go_duration(period),
-            AutoCompaction::Revision(keep) => keep.to_string(),
+            AutoCompaction::Revision(retention) => retention.to_string(),
         };
         self.add("initial-corrupt-check", gates.is_on(Gate::InitialCorruptCheck));
         self.flags(
             values,
             ["corrupt-check-time", "compact-hash-check-time", "auto-compaction-mode"],
         );
-        self.add("auto-compaction-retention", &keep);
-        self.add("auto-compaction-interval", &keep);
+        self.add("auto-compaction-retention", &retention);
+        self.add("auto-compaction-interval", &retention);
         self.flags(values, ["discovery-token"]);
         self.add("discovery-endpoints", values.texts("discovery-endpoints").join(","));
         self.flags(

@@ -47,10 +47,10 @@ pub fn run(arguments: &[String]) -> Option<ExitCode> {
 
 /// The server and its other commands, for completion.
 fn tool() -> Tool {
-    let shown = flags::all().filter(|flag| flag.group != Group::Ignored);
+    let visible = flags::all().filter(|flag| flag.group != Group::Ignored);
     let mut contexts = CompletionContext::of_program(&proxies::PROXIES);
     contexts[0].words.insert(0, ("completion", "Print a shell completion script"));
-    contexts[0].flags = shown.map(as_cobra).collect();
+    contexts[0].flags = visible.map(as_cobra).collect();
     contexts.push(CompletionContext {
         command_path: "completion".to_owned(),
         words: SHELLS.map(|shell| (shell, "")).to_vec(),

@@ -8,7 +8,7 @@ use etched::help::ETCD_VERSION;
 use serde_json::Value;
 
 fn run(arguments: &[&str], environment: &[(&str, &str)]) -> Output {
-    let directory = tempfile::tempdir().expect("a temporary folder");
+    let directory = tempfile::tempdir().expect("a temporary directory is created");
     Command::new(env!("CARGO_BIN_EXE_etched"))
         .args(arguments)
         .current_dir(directory.path())
@@ -19,13 +19,13 @@ fn run(arguments: &[&str], environment: &[(&str, &str)]) -> Output {
 }
 
 fn text(bytes: &[u8]) -> String {
-    String::from_utf8(bytes.to_vec()).expect("UTF-8")
+    String::from_utf8(bytes.to_vec()).expect("the text is valid UTF-8")
 }
 
 /// The lines of the log.
 fn log(output: &Output) -> Vec<Value> {
     let lines = text(&output.stderr);
-    lines.lines().map(|line| serde_json::from_str(line).expect("a line of JSON")).collect()
+    lines.lines().map(|line| serde_json::from_str(line).expect("the line is valid JSON")).collect()
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn negative_compaction_retention_is_rejected() {
     let output = run(&["--auto-compaction-retention=-5m"], &[]);
     assert_eq!(output.status.code(), Some(1));
     let log = log(&output);
-    let last = log.last().expect("a line");
+    let last = log.last().expect("the log is not empty");
     assert_eq!(last["msg"], "failed to verify flags");
     assert_eq!(last["error"], "--auto-compaction-retention must not be negative (set to -5m)");
 }
@@ -81,11 +81,11 @@ fn flags_and_variables_override_container_image_defaults() {
         (&["--election-timeout=2"], &[default], "--election-timeout[2ms]"),
         (&[], &[default, ("ETCD_ELECTION_TIMEOUT", "3")], "--election-timeout[3ms]"),
     ];
-    for (arguments, environment, wanted) in cases {
+    for (arguments, environment, expected) in cases {
         let output = run(arguments, environment);
         let log = log(&output);
         let error = log.last().unwrap()["error"].as_str().unwrap();
-        assert!(error.starts_with(wanted), "{error}");
+        assert!(error.starts_with(expected), "{error}");
     }
 }
 
@@ -100,13 +100,13 @@ fn environment_sets_flags_and_unknown_variables_are_logged_without_values() {
     ];
     let output = run(&[], &variables);
     let log = log(&output);
-    let of = |msg: &str| log.iter().filter(|line| line["msg"] == msg).collect::<Vec<_>>();
-    assert_eq!(of("cannot set special environment variable")[0]["key"], "ETCD_VERSION");
-    let used = of("recognized and used environment variable");
+    let lines_with = |msg: &str| log.iter().filter(|line| line["msg"] == msg).collect::<Vec<_>>();
+    assert_eq!(lines_with("cannot set special environment variable")[0]["key"], "ETCD_VERSION");
+    let used = lines_with("recognized and used environment variable");
     assert_eq!(used.len(), 1);
     assert_eq!(used[0]["variable-name"], "ETCD_ELECTION_TIMEOUT");
     assert_eq!(used[0]["variable-value"], "1");
-    let unknown = of("unrecognized environment variable");
+    let unknown = lines_with("unrecognized environment variable");
     let names: Vec<_> = unknown.iter().map(|line| &line["environment-variable"]).collect();
     // An empty variable is treated as unset, and so is reported as unused. etcd also logs the value.
     assert_eq!(names, ["ETCD_SECRET", "ETCD_WAL_DIR"]);
@@ -139,10 +139,10 @@ fn secret_arguments_are_redacted_in_the_log() {
 
 #[test]
 fn start_is_rejected_after_an_unfinished_restore() {
-    let directory = tempfile::tempdir().expect("a temporary folder");
+    let directory = tempfile::tempdir().expect("a temporary directory is created");
     let unfinished = directory.path().join("member.restore");
-    std::fs::create_dir(&unfinished).expect("a temporary folder");
-    let data_dir = directory.path().to_str().expect("UTF-8");
+    std::fs::create_dir(&unfinished).expect("a temporary directory is created");
+    let data_dir = directory.path().to_str().expect("the text is valid UTF-8");
     let output = run(
         &[
             "--data-dir",
@@ -155,7 +155,10 @@ fn start_is_rejected_after_an_unfinished_restore() {
     );
     assert_eq!(output.status.code(), Some(1));
     let log = log(&output);
-    let error = log.last().expect("a line")["error"].as_str().expect("a reason").to_owned();
+    let error = log.last().expect("the log is not empty")["error"]
+        .as_str()
+        .expect("the line has an error field")
+        .to_owned();
     assert!(error.starts_with("a restore into this data directory has not ended"), "{error}");
     assert!(error.ends_with("member.restore") && unfinished.exists(), "{error}");
     assert!(!directory.path().join("member").exists());

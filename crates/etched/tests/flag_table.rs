@@ -7,24 +7,24 @@ use std::collections::BTreeSet;
 
 use etched_config::flags::{self, Flag, Group, Kind};
 
-struct Fact {
+struct EtcdFlag {
     ignored: bool,
     name: &'static str,
-    takes: &'static str,
+    value_type: &'static str,
     default: &'static str,
     variable: &'static str,
     key: &'static str,
 }
 
-fn facts() -> Vec<Fact> {
+fn etcd_flags() -> Vec<EtcdFlag> {
     let lines = include_str!("flag_facts.tsv").lines();
     lines
         .map(|line| {
             let columns: Vec<_> = line.split('\t').collect();
-            let [kind, name, takes, default, variable, key] = columns[..] else {
+            let [kind, name, value_type, default, variable, key] = columns[..] else {
                 panic!("not six columns: {line}");
             };
-            Fact { ignored: kind == "flag-ignored", name, takes, default, variable, key }
+            EtcdFlag { ignored: kind == "flag-ignored", name, value_type, default, variable, key }
         })
         .collect()
 }
@@ -54,21 +54,21 @@ fn kind_of(flag: &Flag) -> String {
 
 #[test]
 fn flag_table_has_exactly_the_etcd_and_audit_log_flags() {
-    let of_etcd = || flags::all().filter(|flag| flag.group != Group::Audit);
-    let ours: BTreeSet<_> = of_etcd().map(|flag| flag.name).collect();
-    let theirs: BTreeSet<_> = facts().iter().map(|fact| fact.name).collect();
+    let shared_flags = || flags::all().filter(|flag| flag.group != Group::Audit);
+    let ours: BTreeSet<_> = shared_flags().map(|flag| flag.name).collect();
+    let theirs: BTreeSet<_> = etcd_flags().iter().map(|expected| expected.name).collect();
     assert_eq!(ours, theirs);
-    assert_eq!(of_etcd().count(), ours.len(), "each once");
+    assert_eq!(shared_flags().count(), ours.len(), "flag names are unique");
 }
 
 #[test]
 fn flag_types_defaults_and_config_keys_match_etcd() {
-    for fact in facts() {
-        let flag = flags::find(fact.name).unwrap();
-        assert_eq!(kind_of(flag), fact.takes, "{}", fact.name);
-        assert_eq!(flag.default, fact.default, "{}", fact.name);
-        assert_eq!(flag.yaml.unwrap_or("(none)"), fact.key, "{}", fact.name);
-        assert_eq!(flag.group == Group::Ignored, fact.ignored, "{}", fact.name);
+    for expected in etcd_flags() {
+        let flag = flags::find(expected.name).unwrap();
+        assert_eq!(kind_of(flag), expected.value_type, "{}", expected.name);
+        assert_eq!(flag.default, expected.default, "{}", expected.name);
+        assert_eq!(flag.yaml.unwrap_or("(none)"), expected.key, "{}", expected.name);
+        assert_eq!(flag.group == Group::Ignored, expected.ignored, "{}", expected.name);
     }
 }
 
@@ -76,8 +76,8 @@ fn flag_types_defaults_and_config_keys_match_etcd() {
 fn flag_environment_variables_match_etcd() {
     // The naming rule gives `--version` a variable too, but that variable is removed from the environment. Dots in flag
     // names are preserved.
-    for fact in facts().iter().filter(|fact| fact.variable.starts_with("ETCD_")) {
-        assert_eq!(flags::find(fact.name).unwrap().variable(), fact.variable);
+    for expected in etcd_flags().iter().filter(|expected| expected.variable.starts_with("ETCD_")) {
+        assert_eq!(flags::find(expected.name).unwrap().variable(), expected.variable);
     }
 }
 

@@ -13,13 +13,13 @@ use etched_fuzz::{Target, outcome, shape};
 const DIRECTORY: &str = env!("CARGO_MANIFEST_DIR");
 
 /// Builds settings from the values, and returns a hash of the outcome.
-fn settled(values: &Values) -> u64 {
+fn settings_outcome(values: &Values) -> u64 {
     match logging(values).and_then(|logging| Settings::new(values, logging)) {
         Ok(settings) => {
             assert!(settings.config.election_ticks() > 0);
             shape(&[1, values.changed().count()])
         }
-        Err(refused) => outcome(&refused.to_string()),
+        Err(error) => outcome(&error.to_string()),
     }
 }
 
@@ -44,7 +44,7 @@ fn fuzzed_config_files_are_settings_or_an_error() {
     let target = Target::new(DIRECTORY, "config").seeds(seeds).dictionary(&names());
     // Parsing YAML into settings takes about twenty times the input size in memory.
     target.memory(512 << 10, 512).run(|input| match config_file::read(input) {
-        Ok(values) => settled(&values),
+        Ok(values) => settings_outcome(&values),
         Err(error) => outcome(&error.to_string()),
     });
 }
@@ -78,7 +78,7 @@ fn fuzzed_arguments_and_variables_are_settings_or_an_error() {
         }
         arguments::without_secrets(&arguments);
         match environment::apply(&environment, &mut values) {
-            Ok(()) => settled(&values),
+            Ok(()) => settings_outcome(&values),
             Err(error) => outcome(&error.to_string()),
         }
     });
@@ -100,9 +100,9 @@ fn fuzzed_urls_read_back_as_they_are_printed() {
         match Url::parse(&text) {
             Ok(url) => {
                 let _ = (url.host(), url.port(), url.socket_path());
-                let again = Url::parse(url.as_str()).expect("what is printed can be read");
-                assert_eq!(again.as_str(), url.as_str());
-                assert_eq!((again.host(), again.port()), (url.host(), url.port()));
+                let reparsed = Url::parse(url.as_str()).expect("a printed URL parses");
+                assert_eq!(reparsed.as_str(), url.as_str());
+                assert_eq!((reparsed.host(), reparsed.port()), (url.host(), url.port()));
                 shape(&[1, url.scheme() as usize, usize::from(url.bind_address().is_some())])
             }
             Err(error) => outcome(&error.to_string()),

@@ -8,19 +8,19 @@ use tracing::{debug, error, info, warn};
 
 /// Runs `events`, and returns the lines logged at this level and in this format.
 fn lines(level: Level, format: Format, events: impl FnOnce()) -> Vec<String> {
-    let directory = tempfile::tempdir().expect("a temporary folder");
+    let directory = tempfile::tempdir().expect("a temporary directory is created");
     let path = directory.path().join("log");
     let outputs = vec![Output::File(path.clone())];
     let options = Options { level, format, outputs, rotation: None };
-    let log = LogSubscriber::open(&options).expect("a file in a temporary folder opens");
+    let log = LogSubscriber::open(&options).expect("the log file opens");
     tracing::subscriber::with_default(log, events);
-    let text = fs::read_to_string(path).expect("the log");
+    let text = fs::read_to_string(path).expect("the log file is readable");
     text.lines().map(str::to_owned).collect()
 }
 
 fn json(events: impl FnOnce()) -> Vec<Value> {
     let lines = lines(Level::Debug, Format::Json, events);
-    lines.iter().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+    lines.iter().map(|line| serde_json::from_str(line).expect("the line is valid JSON")).collect()
 }
 
 #[test]

@@ -59,7 +59,7 @@ pub(super) fn line(
             write!(line, "{time:.6}\t{level}\t{logger}{caller}{}", summary.message)
         }
     };
-    written.expect("a string takes every line");
+    written.expect("writing to a String cannot fail");
     let mut fields = Fields { format, text: String::new() };
     event.record(&mut fields);
     match format {
@@ -129,7 +129,7 @@ impl Fields {
             Format::Console if self.text.is_empty() => write!(self.text, "{name}: {value}"),
             Format::Console => write!(self.text, ", {name}: {value}"),
         };
-        written.expect("a string takes every field");
+        written.expect("writing to a String cannot fail");
     }
 }
 
@@ -196,5 +196,5 @@ fn string_list(text: &str) -> Option<Vec<String>> {
 }
 
 fn json<T: serde::Serialize + ?Sized>(value: &T) -> String {
-    serde_json::to_string(value).expect("strings and lists of strings have a JSON form")
+    serde_json::to_string(value).expect("strings and lists of strings always serialize")
 }

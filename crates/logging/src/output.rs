@@ -47,8 +47,8 @@ impl Output {
     /// `file`.
     pub fn parse_list(names: &[String]) -> Result<Vec<Self>, OutputError> {
         if names.len() > 1 && names.iter().any(|name| name == "default") {
-            let words = "multi logoutput for \"default\" is not supported yet";
-            return Err(OutputError(words.into()));
+            let message = "multi logoutput for \"default\" is not supported yet";
+            return Err(OutputError(message.into()));
         }
         if names.iter().any(|name| name == "/dev/null") {
             return Ok(Vec::new());

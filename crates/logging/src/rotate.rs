@@ -60,8 +60,8 @@ impl Rotation {
     /// The keys that [`Self::parse`] ignores.
     pub fn unknown_keys(json: &str) -> impl Iterator<Item = String> {
         const KEYS: [&str; 5] = ["maxsize", "maxage", "maxbackups", "localtime", "compress"];
-        let given: Map<String, Value> = serde_json::from_str(json).unwrap_or_default();
-        given
+        let fields: Map<String, Value> = serde_json::from_str(json).unwrap_or_default();
+        fields
             .into_iter()
             .map(|(key, _)| key)
             .filter(|key| !KEYS.contains(&&*key.to_ascii_lowercase()))
@@ -72,15 +72,15 @@ impl Rotation {
     /// # Errors
     /// A message if the JSON is malformed or a value has the wrong type.
     pub fn parse(json: &str) -> Result<Self, String> {
-        let given: Option<Map<String, Value>> =
+        let fields: Option<Map<String, Value>> =
             serde_json::from_str(json).map_err(|error| match error.classify() {
                 serde_json::error::Category::Data => invalid(&error),
                 _ => format!("improperly formatted log rotation config: {error}"),
             })?;
         // Go's decoder matches keys case-insensitively, and ignores nulls.
-        let given = given.unwrap_or_default().into_iter().filter(|(_, value)| !value.is_null());
-        let given = given.map(|(key, value)| (key.to_ascii_lowercase(), value));
-        let json = Value::Object(given.collect());
+        let fields = fields.unwrap_or_default().into_iter().filter(|(_, value)| !value.is_null());
+        let fields = fields.map(|(key, value)| (key.to_ascii_lowercase(), value));
+        let json = Value::Object(fields.collect());
         let json: Json = serde_json::from_value(json).map_err(|error| invalid(&error))?;
         let positive = |number: i64| u64::try_from(number).ok().filter(|number| *number > 0);
         Ok(Self {
@@ -132,13 +132,13 @@ impl RotatingFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             renamed => renamed?,
         }
-        let alike = old.and_then(|old| create_like(path, &old));
-        self.file = alike.or_else(|_| append_to(path, self.backups.mode))?;
+        let recreated = old.and_then(|old| create_like(path, &old));
+        self.file = recreated.or_else(|_| append_to(path, self.backups.mode))?;
         self.size = 0;
         self.backups.remove_old(now)?;
         // If the previous compression is still running, the new file is compressed after the next rotation.
-        let is_free = self.compressing.as_ref().is_none_or(JoinHandle::is_finished);
-        if self.backups.rotation.compress && is_free {
+        let is_compressor_idle = self.compressing.as_ref().is_none_or(JoinHandle::is_finished);
+        if self.backups.rotation.compress && is_compressor_idle {
             let backups = self.backups.clone();
             let work = move || {
                 // A file that fails to compress is left in place and retried later.
@@ -350,9 +350,9 @@ mod tests {
             Rotation::parse(r#"{"maxsize": 1, "maxage": 7, "maxbackups": 3}"#),
             Ok(Rotation { max_bytes: 1 << 20, max_age: week, max_backups: Some(3), ..SMALL })
         );
-        let refused = |json| Rotation::parse(json).unwrap_err();
-        assert!(refused("{x").starts_with("improperly formatted log rotation config: "));
-        assert!(refused(r#"{"maxsize":"x"}"#).starts_with("invalid log rotation config: "));
+        let error_for = |json| Rotation::parse(json).unwrap_err();
+        assert!(error_for("{x").starts_with("improperly formatted log rotation config: "));
+        assert!(error_for(r#"{"maxsize":"x"}"#).starts_with("invalid log rotation config: "));
         let both = Ok(Rotation { local_time: true, compress: true, ..default });
         assert_eq!(Rotation::parse(r#"{"compress":true,"LocalTime":true,"maxage":null}"#), both);
     }
@@ -388,8 +388,8 @@ mod tests {
             // Only root can change the owner of a file.
             let _ = fchown(&file.file, Some(54321), Some(54322));
             let access = |name: &str| {
-                let found = fs::metadata(directory.path().join(name)).unwrap();
-                (found.mode(), found.uid(), found.gid())
+                let metadata = fs::metadata(directory.path().join(name)).unwrap();
+                (metadata.mode(), metadata.uid(), metadata.gid())
             };
             let before = access("log");
             file.rotate(SystemTime::UNIX_EPOCH).unwrap();

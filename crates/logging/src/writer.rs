@@ -77,8 +77,8 @@ impl Writer {
     ) -> io::Result<Self> {
         let queue = Arc::new(Queue::default());
         let thread_queue = Arc::clone(&queue);
-        let name = Builder::new().name("log-writer".to_owned());
-        name.spawn(move || thread_queue.write_to(sinks, report))?;
+        let builder = Builder::new().name("log-writer".to_owned());
+        builder.spawn(move || thread_queue.write_to(sinks, report))?;
         Ok(Self(queue))
     }
 
@@ -172,24 +172,26 @@ mod tests {
     }
 
     fn to_pipe() -> Result<(Writer, io::PipeReader), OutputError> {
-        let (reader, pipe) = io::pipe().expect("a pipe");
+        let (reader, pipe) = io::pipe().expect("a pipe is created");
         let path = format!("/dev/fd/{}", pipe.as_raw_fd());
         let sink = Sink::open(&Output::File(path.into()), None, 0o666)?;
         let report = |lost| line(format!("lost {lost}\n"));
-        Ok((Writer::start(vec![sink], report).expect("a thread"), reader))
+        Ok((Writer::start(vec![sink], report).expect("the thread starts"), reader))
     }
 
     /// Without the queue the second line of 64 KiB would wait for the reader forever.
     #[test]
     fn blocked_output_drops_lines_instead_of_blocking_the_caller() {
         const LINES: usize = 200;
-        let (writer, reader) = to_pipe().expect("a pipe takes lines");
+        let (writer, reader) = to_pipe().expect("the pipe opens as an output");
         let long = "x".repeat(64 << 10);
         for number in 0..LINES {
             writer.write(line(format!("{number} {long}\n")));
         }
         let mut lines = BufReader::new(reader).lines();
-        let mut next = || lines.next().expect("the writer is there").expect("text");
+        let mut next = || {
+            lines.next().expect("the writer keeps the pipe open").expect("the text is valid UTF-8")
+        };
         for number in 0.. {
             let read = next();
             if let Some(lost) = read.strip_prefix("lost ") {
@@ -206,7 +208,7 @@ mod tests {
     #[test]
     fn fatal_line_and_shutdown_wait_for_a_stalled_output() {
         for is_fatal in [true, false] {
-            let (writer, mut reader) = to_pipe().expect("a pipe takes lines");
+            let (writer, mut reader) = to_pipe().expect("the pipe opens as an output");
             writer.write(line("x".repeat(2 << 20)));
             let queue = Arc::clone(&writer.0);
             assert!(queue.lock().is_stalled);
@@ -222,13 +224,14 @@ mod tests {
 
     #[test]
     fn line_is_written_before_the_call_returns() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a temporary directory is created");
         let path = directory.path().join("log");
-        let sink = Sink::open(&Output::File(path.clone()), None, 0o666).expect("a file");
-        let writer = Writer::start(vec![sink], |_| line(String::new())).expect("a thread");
+        let sink =
+            Sink::open(&Output::File(path.clone()), None, 0o666).expect("the log file opens");
+        let writer = Writer::start(vec![sink], |_| line(String::new())).expect("the thread starts");
         for number in 1..=100 {
             writer.write(line("line\n".to_owned()));
-            let text = std::fs::read_to_string(&path).expect("a file");
+            let text = std::fs::read_to_string(&path).expect("the log file opens");
             assert_eq!(text.lines().count(), number);
         }
     }

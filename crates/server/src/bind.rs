@@ -30,12 +30,12 @@ impl ListenSocket {
     }
 }
 
-/// Binds `place` and listens on it. Must be called within a tokio runtime.
+/// Binds `address` and listens on it. Must be called within a tokio runtime.
 ///
 /// # Errors
 /// Returns the operating system's error.
-pub fn bind(place: &ListenAddress, reuse_port: bool) -> io::Result<ListenSocket> {
-    match place {
+pub fn bind(address: &ListenAddress, reuse_port: bool) -> io::Result<ListenSocket> {
+    match address {
         ListenAddress::Tcp(name) => tcp::bind(name, reuse_port).map(ListenSocket::Tcp),
         ListenAddress::Unix(path) => {
             if let Err(error) = std::fs::remove_file(path)
@@ -50,9 +50,9 @@ pub fn bind(place: &ListenAddress, reuse_port: bool) -> io::Result<ListenSocket>
     }
 }
 
-/// Whether `place` is a wildcard address, which covers all of the machine's interfaces.
-pub(crate) fn is_wildcard(place: &ListenAddress) -> bool {
-    match place {
+/// Whether `address` is a wildcard address, which covers all of the machine's interfaces.
+pub(crate) fn is_wildcard(address: &ListenAddress) -> bool {
+    match address {
         ListenAddress::Tcp(name) => tcp::is_wildcard(name),
         ListenAddress::Unix(_) => false,
     }

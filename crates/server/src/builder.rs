@@ -107,9 +107,9 @@ impl Builder {
     /// had to stop.
     pub fn run(self) -> Result<(), Error> {
         let (config, extras) = self.open()?;
-        let end = run::run_with(config, extras.clone());
+        let result = run::run_with(config, extras.clone());
         extras.audit.inspect(Audit::flush);
-        end.map_err(|reason| Error::new(ErrorKind::Other, reason))
+        result.map_err(|reason| Error::new(ErrorKind::Other, reason))
     }
 
     /// Starts the member in this process. Use [`Handle::ready`] to wait until it serves clients.

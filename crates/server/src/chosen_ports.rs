@@ -37,7 +37,7 @@ pub(crate) fn assign_listen_ports(
         let ListenAddress::Tcp(address) = &mut listen.place else { continue };
         let Some(host) = address.strip_suffix(":0") else { continue };
         // An address may be listed twice, with TLS and without.
-        let known = chosen.iter().find(|(of, _)| of == host).map(|(_, port)| *port);
+        let known = chosen.iter().find(|(bound_host, _)| bound_host == host).map(|(_, port)| *port);
         let Some(port) = known.or_else(|| port_for(host)) else { continue };
         chosen.push((host.to_owned(), port));
         *address = format!("{host}:{port}");
@@ -57,11 +57,11 @@ pub(crate) fn fill_in_peer_urls(config: &mut Config, chosen: &ChosenPorts) {
 /// listen on that host.
 fn replace_zero_ports(urls: &mut [String], chosen: &ChosenPorts) {
     for url in urls {
-        let Some(start) = url.strip_suffix(":0") else { continue };
-        let host = start.split_once("://").map_or(start, |(_, host)| host);
-        let same = chosen.iter().find(|(of, _)| of == host);
-        if let Some((_, port)) = same.or(chosen.first()) {
-            *url = format!("{start}:{port}");
+        let Some(prefix) = url.strip_suffix(":0") else { continue };
+        let host = prefix.split_once("://").map_or(prefix, |(_, host)| host);
+        let same_host = chosen.iter().find(|(bound_host, _)| bound_host == host);
+        if let Some((_, port)) = same_host.or(chosen.first()) {
+            *url = format!("{prefix}:{port}");
         }
     }
 }

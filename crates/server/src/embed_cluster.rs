@@ -36,18 +36,18 @@ pub fn start_cluster(configs: impl IntoIterator<Item = Config>) -> Result<Vec<Ha
     for config in &configs {
         refuse_new_ports(config)?;
     }
-    let held: Vec<_> = configs.iter_mut().map(hold_peer_ports).collect();
+    let reserved: Vec<_> = configs.iter_mut().map(hold_peer_ports).collect();
     let member = |config: &Config| InitialMember {
         name: config.name.clone(),
         peer_urls: config.advertise_peer_urls.clone(),
     };
     let initial_cluster: Vec<_> = configs.iter().map(member).collect();
-    let with_others = |config| Config { initial_cluster: initial_cluster.clone(), ..config };
-    let start_one = |(config, held)| {
-        let _held = system::CAN_BIND_TWICE.then_some(held);
-        start(with_others(config))
+    let with_cluster = |config| Config { initial_cluster: initial_cluster.clone(), ..config };
+    let start_one = |(config, reserved)| {
+        let _reserved = system::CAN_BIND_TWICE.then_some(reserved);
+        start(with_cluster(config))
     };
-    configs.into_iter().zip(held).map(start_one).collect()
+    configs.into_iter().zip(reserved).map(start_one).collect()
 }
 
 /// Rejects port 0 for a member that already has data, because its peers connect to the port that was chosen at the
@@ -71,13 +71,13 @@ fn refuse_new_ports(config: &Config) -> Result<(), StartError> {
 /// operating system does not assign these ports as ephemeral ports. The sockets do not listen, so on Linux the member
 /// can still bind the same ports.
 fn hold_peer_ports(config: &mut Config) -> Vec<TcpSocket> {
-    let mut held = Vec::new();
+    let mut reserved = Vec::new();
     let chosen = chosen_ports::assign_listen_ports(&mut config.peer, |host| {
         // If this fails, starting the member fails too, and reports the reason.
         let (socket, port) = tcp::reserve_port(host).ok()?;
-        held.push(socket);
+        reserved.push(socket);
         Some(port)
     });
     chosen_ports::fill_in_peer_urls(config, &chosen);
-    held
+    reserved
 }

@@ -29,14 +29,14 @@ pub(crate) fn warn_if_peer_urls_differ(member: &MemberState) {
         return;
     };
     let id = member.member_id;
-    let given = member.config.advertise_peer_urls.join(",");
+    let advertised = member.config.advertise_peer_urls.join(",");
     tracing::warn!(
-        "initial-advertise-peer-urls" = given,
+        "initial-advertise-peer-urls" = advertised,
         "stored-peer-urls" = stored.join(","),
         "what-to-do" = format!(
             "while the cluster has a quorum, run ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member update {id:x} \
-             --peer-urls {given}. If the addresses of most members have changed, make a new cluster from their data \
-             with etchedutl recover"
+             --peer-urls {advertised}. If the addresses of most members have changed, make a new cluster from \
+             their data with etchedutl recover"
         ),
         "the peer URLs in the flags are ignored; other members use the stored ones"
     );
@@ -99,10 +99,10 @@ pub(crate) async fn choose_cluster(
                         new_cluster.initial_members.iter().flat_map(|member| &member.peer_urls);
                     let name = config.name.clone();
                     let peer_urls = urls.cloned().collect();
-                    let own = InitialMember { name, peer_urls };
+                    let local = InitialMember { name, peer_urls };
                     let token = &config.initial_cluster_token;
                     let id = new_cluster.member_id;
-                    let found = discovery::join(token, id, &own, registry).await?;
+                    let found = discovery::join(token, id, &local, registry).await?;
                     let discovered = check_discovered(config, &new_cluster, &found.cluster)?;
                     // Skip this check if the member has just registered with the discovery service. Its peers have
                     // bound their ports but do not respond yet, so every member would wait for the timeout.
@@ -122,23 +122,24 @@ pub(crate) async fn choose_cluster(
 /// discovered members.
 fn check_discovered(
     config: &Config,
-    own: &InitialCluster,
-    found: &str,
+    local: &InitialCluster,
+    cluster: &str,
 ) -> Result<Config, StartError> {
-    let members = discovery::read_members(found).unwrap_or_default();
+    let members = discovery::read_members(cluster).unwrap_or_default();
     let mut urls: Vec<&String> = members.iter().flat_map(|member| &member.peer_urls).collect();
     urls.sort();
     if urls.windows(2).any(|pair| pair[0] == pair[1]) {
-        let text = format!("discovery cluster {found} has duplicate url");
+        let text = format!("discovery cluster {cluster} has duplicate url");
         return Err(StartError::Bootstrap(text));
     }
     let discovered = Config { initial_cluster: members, ..config.clone() };
     let new_cluster = InitialCluster::for_new_cluster(&discovered)?;
     // Discovery entries with the same name are merged into one member that has the URLs of all these entries. Each
     // server with that name would then elect itself and serve a separate cluster.
-    if new_cluster.member_id != own.member_id {
+    if new_cluster.member_id != local.member_id {
         let name = &config.name;
-        let text = format!("discovery cluster {found} has several members with the name {name:?}");
+        let text =
+            format!("discovery cluster {cluster} has several members with the name {name:?}");
         return Err(StartError::Bootstrap(text));
     }
     Ok(discovered)
@@ -155,15 +156,16 @@ mod tests {
             advertise_peer_urls: vec!["http://127.0.0.1:1".to_owned()],
             ..Config::default()
         };
-        let new_cluster = |name: &str, found: &str| {
-            let own = InitialCluster::for_new_cluster(&config(name)).expect("a member");
-            check_discovered(&config(name), &own, found).map_err(|error| error.to_string())
+        let new_cluster = |name: &str, cluster: &str| {
+            let local =
+                InitialCluster::for_new_cluster(&config(name)).expect("the config is valid");
+            check_discovered(&config(name), &local, cluster).map_err(|error| error.to_string())
         };
-        let good =
-            new_cluster("a", "a=http://127.0.0.1:1,b=http://127.0.0.1:2").expect("two members");
+        let good = new_cluster("a", "a=http://127.0.0.1:1,b=http://127.0.0.1:2")
+            .expect("a cluster of two members is valid");
         assert_eq!(good.initial_cluster.len(), 2);
-        let found = "default=http://127.0.0.1:1,default=http://127.0.0.1:2";
-        let refused = new_cluster("default", found).expect_err("which of them is it?");
-        assert!(refused.ends_with("has several members with the name \"default\""), "{refused}");
+        let cluster = "default=http://127.0.0.1:1,default=http://127.0.0.1:2";
+        let error = new_cluster("default", cluster).expect_err("the member name is ambiguous");
+        assert!(error.ends_with("has several members with the name \"default\""), "{error}");
     }
 }

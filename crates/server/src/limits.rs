@@ -68,7 +68,7 @@ pub(crate) fn warn_of_permissions(config: &Config) {
 
 /// Formats permission bits as, for example, `rwxr-x---`.
 fn format_mode(mode: u32) -> String {
-    let letter = |(at, letter)| if mode >> (8 - at) & 1 == 1 { letter } else { '-' };
+    let letter = |(index, letter)| if mode >> (8 - index) & 1 == 1 { letter } else { '-' };
     "rwxrwxrwx".chars().enumerate().map(letter).collect()
 }
 
@@ -132,20 +132,20 @@ mod tests {
             removed: removed.to_vec(),
             ..Commit::default()
         };
-        storage.commit(&commit, Durability::Checkpoint).expect("there is room");
+        storage.commit(&commit, Durability::Checkpoint).expect("there is enough space");
     }
 
     fn inode(path: &std::path::Path) -> u64 {
         use std::os::unix::fs::MetadataExt as _;
-        std::fs::metadata(path).expect("the store's file").ino()
+        std::fs::metadata(path).expect("the database file exists").ino()
     }
 
     #[test]
     fn startup_defragment_runs_only_if_the_file_has_free_pages() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a temporary directory is created");
         let path = directory.path().join("db");
         let config = Config { defragment_at_start_bytes: 1 << 20, ..Config::default() };
-        let open = || Storage::open(&path, Options::default()).expect("a sound file").0;
+        let open = || Storage::open(&path, Options::default()).expect("the database opens").0;
         let storage = open();
         for part in 0..4 {
             commit(&storage, part as u64 + 1, part * 100 + 1..part * 100 + 101, &[]);
@@ -154,7 +154,7 @@ mod tests {
 
         let copied = |storage: Storage| {
             let before = inode(&path);
-            defragment(&config, &storage).expect("there is room");
+            defragment(&config, &storage).expect("there is enough space");
             drop(storage);
             inode(&path) != before
         };
@@ -168,23 +168,23 @@ mod tests {
             commit(&storage, index, 0..0, &[]);
         }
         drop(storage);
-        assert!(copied(open()), "half of it is free");
+        assert!(copied(open()), "half of the file is free");
         assert!(!copied(open()), "nothing is free any more");
     }
 
     #[test]
     fn startup_defragment_without_space_does_not_fail_the_start() {
         let disk = SimDisk::new();
-        disk.create_dir("/data/member/snap".as_ref()).expect("a working disk");
+        disk.create_dir("/data/member/snap".as_ref()).expect("the simulated disk works");
         let open = || Storage::open_on(Arc::new(SimMedium::new(&disk)), Options::default());
-        let storage = open().expect("a working disk").0;
+        let storage = open().expect("the simulated disk works").0;
         commit(&storage, 1, 1..101, &[]);
         disk.set_capacity(Some(disk.reserved_bytes()));
         let config = Config { defragment_at_start_bytes: 1 << 20, ..Config::default() };
-        defragment(&config, &storage).expect("a start all the same");
+        defragment(&config, &storage).expect("a full disk does not fail the start");
         drop(storage);
         disk.set_capacity(None);
-        let (storage, boot) = open().expect("the file as it was");
+        let (storage, boot) = open().expect("the database is intact");
         assert_eq!(boot.counts.records, 100);
         commit(&storage, 2, 101..102, &[]);
     }
@@ -193,9 +193,9 @@ mod tests {
     fn fsync_failure_in_startup_defragment_does_not_fail_the_start() {
         for sync in 0..12 {
             let disk = SimDisk::new();
-            disk.create_dir("/data/member/snap".as_ref()).expect("a working disk");
+            disk.create_dir("/data/member/snap".as_ref()).expect("the simulated disk works");
             let open = || Storage::open_on(Arc::new(SimMedium::new(&disk)), Options::default());
-            let storage = open().expect("a working disk").0;
+            let storage = open().expect("the simulated disk works").0;
             commit(&storage, 1, 1..101, &[]);
             disk.fail_sync_after(sync);
             let config = Config { defragment_at_start_bytes: 1 << 20, ..Config::default() };

@@ -83,9 +83,9 @@ impl Permits {
     }
 
     fn try_acquire(&self) -> Option<OwnedSemaphorePermit> {
-        let borrows = self.own.available_permits() == 0
+        let must_borrow = self.own.available_permits() == 0
             && self.clients.available_permits() > self.clients_reserve;
-        Arc::clone(if borrows { &self.clients } else { &self.own }).try_acquire_owned().ok()
+        Arc::clone(if must_borrow { &self.clients } else { &self.own }).try_acquire_owned().ok()
     }
 }
 
@@ -107,10 +107,8 @@ impl ConnectionLimits {
         let peers = PEER_CONNECTIONS.min(descriptors / 8).max(metrics);
         let clients = descriptors - reserved - peers - metrics;
         let slots = |connections: u64| {
-            let most = Semaphore::MAX_PERMITS;
-            Arc::new(Semaphore::new(
-                usize::try_from(connections).map_or(most, |n| n.clamp(1, most)),
-            ))
+            let max = Semaphore::MAX_PERMITS;
+            Arc::new(Semaphore::new(usize::try_from(connections).map_or(max, |n| n.clamp(1, max))))
         };
         let clients = slots(clients);
         let clients_reserve = match metrics < AMPLE_CONNECTIONS {
@@ -156,9 +154,9 @@ pub(crate) struct Ports {
 impl Ports {
     /// Returns the TLS settings, which are loaded once and reused across restarts.
     pub(crate) fn tls(&self, config: &Config) -> Result<TlsSettings, StartError> {
-        let mut kept = self.tls.lock();
-        let tls = kept.take().map_or_else(|| TlsSettings::new(config), Ok)?;
-        Ok(kept.insert(tls).clone())
+        let mut cached = self.tls.lock();
+        let tls = cached.take().map_or_else(|| TlsSettings::new(config), Ok)?;
+        Ok(cached.insert(tls).clone())
     }
 
     /// Returns the socket for an address, which is bound once and reused across restarts.
@@ -172,13 +170,15 @@ impl Ports {
             let network = if matches!(place, ListenAddress::Tcp(_)) { "tcp" } else { "unix" };
             StartError::Io { action: format!("listen {network} {place}: bind"), source }
         };
-        let mut kept = self.sockets.lock();
-        let same = kept.iter().find(|(of, at, _)| (*of, at) == (service, place));
-        if let Some((.., socket)) = same {
+        let mut cached = self.sockets.lock();
+        let existing = cached.iter().find(|(bound_service, bound_address, _)| {
+            (*bound_service, bound_address) == (service, place)
+        });
+        if let Some((.., socket)) = existing {
             return socket.try_clone().map_err(failed);
         }
         let socket = bind::bind(place, reuse_port).map_err(failed)?;
-        kept.push((service, place.clone(), socket.try_clone().map_err(failed)?));
+        cached.push((service, place.clone(), socket.try_clone().map_err(failed)?));
         Ok(socket)
     }
 
@@ -189,8 +189,8 @@ impl Ports {
         host: &str,
         reuse_port: bool,
     ) -> Option<u16> {
-        let any = ListenAddress::Tcp(format!("{host}:0"));
-        let socket = bind::bind(&any, reuse_port).ok()?;
+        let ephemeral = ListenAddress::Tcp(format!("{host}:0"));
+        let socket = bind::bind(&ephemeral, reuse_port).ok()?;
         let port = socket.port()?;
         self.sockets.lock().push((service, ListenAddress::Tcp(format!("{host}:{port}")), socket));
         Some(port)
@@ -201,7 +201,7 @@ impl Ports {
     #[cfg(test)]
     pub(crate) fn for_peers() -> (Self, u16) {
         static RESERVED: Mutex<Vec<tokio::net::TcpSocket>> = Mutex::new(Vec::new());
-        let (socket, port) = tcp::reserve_port("127.0.0.1").expect("a free port");
+        let (socket, port) = tcp::reserve_port("127.0.0.1").expect("a port is free");
         RESERVED.lock().push(socket);
         (Self::default(), port)
     }
@@ -241,30 +241,30 @@ pub(crate) fn bind_all(
             ports.listen(service, &address.place, config.reuse_port)?;
         }
     }
-    let mut bound = Vec::new();
+    let mut listeners = Vec::new();
     for (addresses, service) in groups {
-        for (at, address) in addresses.iter().enumerate() {
+        for (index, address) in addresses.iter().enumerate() {
             // An address may be listed with TLS and without.
-            let same = |other: &&Listen| other.place == address.place;
-            if addresses[..at].iter().find(same).is_some() {
+            let same_address = |other: &&Listen| other.place == address.place;
+            if addresses[..index].iter().find(same_address).is_some() {
                 continue;
             }
-            let tls = match addresses.iter().filter(same).any(|listen| listen.secure) {
+            let tls = match addresses.iter().filter(same_address).any(|listen| listen.secure) {
                 true => Some(port_tls.acceptor(service).ok_or_else(|| {
                     StartError::NoCertificate { address: address.place.to_string() }
                 })?),
                 false => None,
             };
-            let plain = addresses.iter().filter(same).any(|listen| !listen.secure);
+            let plain = addresses.iter().filter(same_address).any(|listen| !listen.secure);
             let endpoint = Arc::new(ListenEndpoint { service, plain, tls });
             let socket = ports.listen(service, &address.place, config.reuse_port)?;
             if let (Service::Http(PortKind::Peer), ListenSocket::Tcp(socket)) = (service, &socket) {
                 shorten_retransmission_timeouts(socket.as_fd());
             }
-            bound.push(Listener { endpoint, socket, permits: limits.for_service(service) });
+            listeners.push(Listener { endpoint, socket, permits: limits.for_service(service) });
         }
     }
-    Ok(bound)
+    Ok(listeners)
 }
 
 /// Accepts connections until the server stops. `dispatch` passes each connection to a thread.
@@ -396,7 +396,7 @@ where
             }
         }
         Ok::<_, io::Error>(match tls.accept(ReadAhead::new(stream), connection.remote()).await {
-            Some(known) => Accepted::Secure(Box::new(known)),
+            Some(client) => Accepted::Secure(Box::new(client)),
             None => Accepted::Refused,
         })
     });
@@ -406,10 +406,10 @@ where
     };
     match accepted? {
         Accepted::Plain(stream) => serve_connection(frontend, connection, stream, S::as_fd).await,
-        Accepted::Secure(mut known) => {
-            known.stream.get_mut().0.enable();
-            let connection = connection.with_tls(known.common_name);
-            Box::pin(serve_connection(frontend, connection, known.stream, |tls| {
+        Accepted::Secure(mut client) => {
+            client.stream.get_mut().0.enable();
+            let connection = connection.with_tls(client.common_name);
+            Box::pin(serve_connection(frontend, connection, client.stream, |tls| {
                 tls.get_ref().0.get_ref().as_fd()
             }))
             .await
@@ -478,26 +478,27 @@ mod tests {
 
     #[tokio::test]
     async fn connection_over_the_limit_waits_until_another_closes() {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        listener.set_nonblocking(true).expect("a socket");
-        let address = listener.local_addr().expect("bound");
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+        listener.set_nonblocking(true).expect("the socket is usable");
+        let address = listener.local_addr().expect("the listener is bound");
         let endpoint = Arc::new(ListenEndpoint { service: Service::Grpc, plain: true, tls: None });
         let slots = Arc::new(Semaphore::new(1));
         let permits = Permits { own: Arc::clone(&slots), clients: slots, clients_reserve: 0 };
         let bound = Listener { endpoint, socket: ListenSocket::Tcp(listener), permits };
         let (_stop, stopped) = watch::channel(false);
-        let (sender, mut taken) = mpsc::unbounded_channel();
-        let dispatch = |_, stream, slot| sender.send((stream, slot)).expect("the test listens");
+        let (sender, mut accepted) = mpsc::unbounded_channel();
+        let dispatch =
+            |_, stream, slot| sender.send((stream, slot)).expect("the receiver is alive");
         let clients = async {
             let _both = [TcpStream::connect(address), TcpStream::connect(address)];
-            let first = taken.recv().await;
-            let second = tokio::time::timeout(Duration::from_millis(50), taken.recv()).await;
-            assert!(second.is_err(), "there is room for one");
+            let first = accepted.recv().await;
+            let second = tokio::time::timeout(Duration::from_millis(50), accepted.recv()).await;
+            assert!(second.is_err(), "the limit allows only one connection");
             drop(first);
-            assert!(taken.recv().await.is_some());
+            assert!(accepted.recv().await.is_some());
         };
         tokio::select! {
-            result = accept(bound, stopped, dispatch) => result.expect("it goes on"),
+            result = accept(bound, stopped, dispatch) => result.expect("the accept loop does not fail"),
             () = clients => {}
         }
     }

@@ -18,15 +18,18 @@ const VERSION_BYTES: usize = 32;
 /// Interval between checks of the key count.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the lower of the member's limit (`own`) and the process's limit.
-fn effective_limit(own: Option<usize>) -> Option<Limit> {
-    let own = own.map(|value| Limit { value, source: "builder" });
-    own.into_iter().chain(etched_system::init_limits().memory).min_by_key(|limit| limit.value)
+/// Returns the lower of the member's limit (`configured`) and the process's limit.
+fn effective_limit(configured: Option<usize>) -> Option<Limit> {
+    let configured = configured.map(|value| Limit { value, source: "builder" });
+    configured
+        .into_iter()
+        .chain(etched_system::init_limits().memory)
+        .min_by_key(|limit| limit.value)
 }
 
 /// Chooses a member's memory budgets, and lowers any setting in `config` that exceeds them.
-pub(crate) fn apply_budgets(mut config: Config, own: Option<usize>) -> (Config, Budgets) {
-    let budgets = etched_system::init_limits().budgets(own);
+pub(crate) fn apply_budgets(mut config: Config, configured: Option<usize>) -> (Config, Budgets) {
+    let budgets = etched_system::init_limits().budgets(configured);
     for (name, value) in &etched_system::init_limits().ignored {
         tracing::warn!(name, value, "ignored an environment variable whose value is not valid");
     }
@@ -38,13 +41,13 @@ pub(crate) fn apply_budgets(mut config: Config, own: Option<usize>) -> (Config, 
 pub(crate) fn report(
     config: &Config,
     budgets: Budgets,
-    own: Option<usize>,
+    configured: Option<usize>,
     network_threads: usize,
 ) {
     let limits = etched_system::init_limits();
     tracing::info!(
         "memory-limit-bytes" = budgets.limit,
-        "memory-limit-source" = effective_limit(own).map_or("none", |limit| limit.source),
+        "memory-limit-source" = effective_limit(configured).map_or("none", |limit| limit.source),
         cores = limits.cores.value,
         "cores-source" = limits.cores.source,
         "network-threads" = network_threads,
@@ -134,11 +137,11 @@ pub(crate) async fn monitor_key_memory(
 }
 
 fn warn_key_memory(keys: usize, needed: usize, limit: usize) {
-    let amount = if needed >= limit { "more than" } else { "more than half of" };
+    let comparison = if needed >= limit { "more than" } else { "more than half of" };
     tracing::warn!(
         keys,
         "estimated-bytes" = needed,
         "memory-limit-bytes" = limit,
-        "the keys alone need {amount} the memory limit; raise the limit, or delete keys and compact"
+        "the keys alone need {comparison} the memory limit; raise the limit, or delete keys and compact"
     );
 }

@@ -26,16 +26,16 @@ pub(crate) fn lock_memory(config: &Config) -> Result<(), StartError> {
              limit; give the process CAP_IPC_LOCK or an unlimited RLIMIT_MEMLOCK"
         ),
         Err(error) => {
-            let what = match error {
+            let cause = match error {
                 Errno::NOMEM => "cannot allocate memory".to_owned(),
                 Errno::PERM => "operation not permitted".to_owned(),
                 other => other.to_string(),
             };
             let reason = limit.map_or_else(
-                || what.clone(),
+                || cause.clone(),
                 |limit| {
                     format!(
-                        "{what}: no more than {limit} bytes may be locked; give the process \
+                        "{cause}: no more than {limit} bytes may be locked; give the process \
                          CAP_IPC_LOCK or an unlimited RLIMIT_MEMLOCK"
                     )
                 },
@@ -72,15 +72,15 @@ fn lock(
     };
     // Reserve address space without using memory. The mapped size then exceeds the limit, so `lock_all` succeeds only
     // if the limit does not apply.
-    let mut beyond: Vec<u8> = Vec::new();
+    let mut probe: Vec<u8> = Vec::new();
     let bytes = usize::try_from(limit_bytes);
-    if bytes.is_ok_and(|bytes| beyond.try_reserve_exact(bytes).is_ok()) {
-        black_box(&mut beyond);
+    if bytes.is_ok_and(|bytes| probe.try_reserve_exact(bytes).is_ok()) {
+        black_box(&mut probe);
         if lock_all(present | MlockAllFlags::FUTURE).is_ok() {
             return Ok(Locked::Everything);
         }
     }
-    drop(beyond);
+    drop(probe);
     lock_all(present)?;
     Ok(Locked::Present { limit_bytes })
 }
@@ -91,35 +91,35 @@ mod tests {
 
     use super::*;
 
-    /// Runs `lock` on a fake system that rejects the calls selected by `refused`. Returns the result and the flag of
+    /// Runs `lock` on a fake system that rejects the calls selected by `is_refused`. Returns the result and the flag of
     /// each call.
-    fn tried(
+    fn try_lock(
         limit: Option<u64>,
-        refused: fn(MlockAllFlags) -> bool,
+        is_refused: fn(MlockAllFlags) -> bool,
     ) -> (Result<Locked, Errno>, Vec<bool>) {
-        let asked = RefCell::new(Vec::new());
+        let attempts = RefCell::new(Vec::new());
         let locked = lock(limit, &|flags| {
-            asked.borrow_mut().push(flags.contains(MlockAllFlags::FUTURE));
-            if refused(flags) { Err(Errno::NOMEM) } else { Ok(()) }
+            attempts.borrow_mut().push(flags.contains(MlockAllFlags::FUTURE));
+            if is_refused(flags) { Err(Errno::NOMEM) } else { Ok(()) }
         });
-        (locked, asked.into_inner())
+        (locked, attempts.into_inner())
     }
 
     #[test]
     fn future_memory_is_locked_only_if_no_memlock_limit_applies() {
-        let nothing = |_: MlockAllFlags| false;
-        let future = |flags: MlockAllFlags| flags.contains(MlockAllFlags::FUTURE);
-        let all = |_: MlockAllFlags| true;
+        let refuse_none = |_: MlockAllFlags| false;
+        let refuse_future = |flags: MlockAllFlags| flags.contains(MlockAllFlags::FUTURE);
+        let refuse_all = |_: MlockAllFlags| true;
         let limit_bytes = 1 << 20;
-        assert_eq!(tried(None, nothing), (Ok(Locked::Everything), vec![true]));
-        assert_eq!(tried(None, all), (Err(Errno::NOMEM), vec![true]));
+        assert_eq!(try_lock(None, refuse_none), (Ok(Locked::Everything), vec![true]));
+        assert_eq!(try_lock(None, refuse_all), (Err(Errno::NOMEM), vec![true]));
         // With the capability, memory above the limit is locked too.
-        assert_eq!(tried(Some(limit_bytes), nothing), (Ok(Locked::Everything), vec![true]));
+        assert_eq!(try_lock(Some(limit_bytes), refuse_none), (Ok(Locked::Everything), vec![true]));
         let present = Ok(Locked::Present { limit_bytes });
-        assert_eq!(tried(Some(limit_bytes), future), (present, vec![true, false]));
-        assert_eq!(tried(Some(limit_bytes), all), (Err(Errno::NOMEM), vec![true, false]));
+        assert_eq!(try_lock(Some(limit_bytes), refuse_future), (present, vec![true, false]));
+        assert_eq!(try_lock(Some(limit_bytes), refuse_all), (Err(Errno::NOMEM), vec![true, false]));
         // This much address space cannot be reserved, so the capability cannot be detected.
         let present = Ok(Locked::Present { limit_bytes: u64::MAX - 1 });
-        assert_eq!(tried(Some(u64::MAX - 1), nothing), (present, vec![false]));
+        assert_eq!(try_lock(Some(u64::MAX - 1), refuse_none), (present, vec![false]));
     }
 }

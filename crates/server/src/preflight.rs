@@ -146,8 +146,8 @@ pub fn check_move(config: &Config, step: MoveStep) -> MoveVerdict {
         return verdict;
     }
     let has_alarm = !cluster.alarms.is_empty();
-    let own = ClusterConditions { has_users, has_alarm, max_learners: config.max_learners };
-    let condition = older_releases::possible_refusal(&cluster.version, own);
+    let conditions = ClusterConditions { has_users, has_alarm, max_learners: config.max_learners };
+    let condition = older_releases::possible_refusal(&cluster.version, conditions);
     if step == MoveStep::Rehearsal || (step == MoveStep::Check && condition.is_none()) {
         return MoveVerdict { condition, ..verdict };
     }
@@ -155,15 +155,15 @@ pub fn check_move(config: &Config, step: MoveStep) -> MoveVerdict {
     let lacks_tls = config.peer_tls.info.is_empty()
         && config.peer_tls.auto_years.is_none()
         && urls.any(|url| url.starts_with("https://"));
-    let wait = if condition.is_some() { PEER_TIMEOUT_MAX } else { peer_timeout(config) };
-    let peers = ask_peers(config, cluster.members.into_values(), wait).unwrap_or_default();
+    let timeout = if condition.is_some() { PEER_TIMEOUT_MAX } else { peer_timeout(config) };
+    let peers = query_peers(config, cluster.members.into_values(), timeout).unwrap_or_default();
     let refusal = peers.iter().find_map(|peer| match peer {
-        Peer::Runs { name, release } => older_releases::check(name, release, own).err(),
+        Peer::Running { name, release } => older_releases::check(name, release, conditions).err(),
         Peer::Stopped | Peer::Unknown => None,
     });
     verdict.refused.extend(refusal.map(|reason| reason.to_string()));
-    let is_open = lacks_tls || peers.contains(&Peer::Unknown);
-    MoveVerdict { condition: condition.filter(|_| is_open), ..verdict }
+    let is_undecided = lacks_tls || peers.contains(&Peer::Unknown);
+    MoveVerdict { condition: condition.filter(|_| is_undecided), ..verdict }
 }
 
 /// Runs [`check_move`] for a real start.
@@ -187,7 +187,7 @@ pub fn check_older_members(config: &Config) -> Result<(), String> {
 /// The result of querying a peer.
 #[derive(PartialEq, Eq)]
 enum Peer {
-    Runs {
+    Running {
         name: String,
         release: String,
     },
@@ -198,12 +198,14 @@ enum Peer {
     Unknown,
 }
 
-async fn ask_peer(client: PeerClient, member: Member, wait: Duration) -> Peer {
+async fn query_peer(client: PeerClient, member: Member, timeout: Duration) -> Peer {
     let mut peer = Peer::Stopped;
     for url in &member.peer_urls {
-        let response = client.request(url, PeerRequest::get("/version"), wait).await;
+        let response = client.request(url, PeerRequest::get("/version"), timeout).await;
         match response.map(|response| serde_json::from_slice::<Versions>(&response.body)) {
-            Ok(Ok(versions)) => return Peer::Runs { name: member.name, release: versions.server },
+            Ok(Ok(versions)) => {
+                return Peer::Running { name: member.name, release: versions.server };
+            }
             Ok(Err(_)) => {}
             Err(etched_transport::Error::Io(error))
                 if error.kind() == ErrorKind::ConnectionRefused =>
@@ -222,23 +224,23 @@ async fn ask_peer(client: PeerClient, member: Member, wait: Duration) -> Peer {
     peer
 }
 
-fn ask_peers(
+fn query_peers(
     config: &Config,
     members: impl Iterator<Item = Member>,
-    wait: Duration,
+    timeout: Duration,
 ) -> Option<Vec<Peer>> {
     // The TLS handshake timeout is derived from the election timeout.
-    let config = &Config { election_timeout: wait, ..config.clone() };
+    let config = &Config { election_timeout: timeout, ..config.clone() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-    let found = runtime.block_on(async {
+    let peers = runtime.block_on(async {
         let client = PeerClient::new(read_only_dialer(config).ok()?);
-        let mut asked = JoinSet::new();
+        let mut requests = JoinSet::new();
         for member in members.filter(|member| member.peer_urls != config.advertise_peer_urls) {
-            asked.spawn(ask_peer(client.clone(), member, wait));
+            requests.spawn(query_peer(client.clone(), member, timeout));
         }
-        Some(asked.join_all().await)
+        Some(requests.join_all().await)
     });
     // A name server that does not answer must not delay the start.
     runtime.shutdown_background();
-    found
+    peers
 }

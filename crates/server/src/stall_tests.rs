@@ -23,9 +23,9 @@ use crate::listen::Ports;
 use crate::run::{RunningMember, start_on};
 
 /// Timeout for an event that usually happens quickly. The timeout is long because the machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// After this time, a write is tried again on another member.
-const AGAIN: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The real disk with fake syncs. A sync writes nothing, and blocks while the gate is closed. Real fsyncs are avoided
 /// because they could stall a member at any time.
@@ -161,7 +161,7 @@ impl Member {
     }
 
     /// Returns the leader and the term, as this member sees them.
-    fn sees(&self) -> (Option<MemberId>, u64) {
+    fn leader_and_term(&self) -> (Option<MemberId>, u64) {
         let term = self.state().raft.log_position().term;
         (self.state().raft.leader(), term)
     }
@@ -177,18 +177,18 @@ struct Cluster {
 
 impl Cluster {
     fn start() -> Self {
-        Self::start_as(&Config::default())
+        Self::start_with(&Config::default())
     }
 
     /// Starts members with the `common` settings, giving each its own name and addresses.
-    fn start_as(common: &Config) -> Self {
+    fn start_with(common: &Config) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let held = [(); 3].map(|()| Ports::for_peers());
+        let reserved = [(); 3].map(|()| Ports::for_peers());
         let name = |port: u16| format!("m{port}");
         let url = |port: u16| vec![format!("http://127.0.0.1:{port}")];
         let member = |port| InitialMember { name: name(port), peer_urls: url(port) };
-        let cluster: Vec<_> = held.iter().map(|(_, port)| member(*port)).collect();
-        let members: Vec<Member> = held
+        let cluster: Vec<_> = reserved.iter().map(|(_, port)| member(*port)).collect();
+        let members: Vec<Member> = reserved
             .into_iter()
             .map(|(ports, port)| {
                 let config = Config {
@@ -235,10 +235,10 @@ impl Cluster {
         numbered.filter(|(number, _)| *number != self.leader).map(|(_, member)| member)
     }
 
-    /// Whether a write is acknowledged within `wait`.
-    fn is_done(&self, write: &mut Receiver<Outcome>, wait: Duration) -> bool {
-        let ended = self.runtime.block_on(async { tokio::time::timeout(wait, write).await });
-        ended.is_ok_and(|outcome| outcome.unwrap().result.is_ok())
+    /// Whether a write is acknowledged within `timeout`.
+    fn is_done(&self, write: &mut Receiver<Outcome>, timeout: Duration) -> bool {
+        let result = self.runtime.block_on(async { tokio::time::timeout(timeout, write).await });
+        result.is_ok_and(|outcome| outcome.unwrap().result.is_ok())
     }
 
     fn stop(self) {
@@ -251,26 +251,31 @@ impl Cluster {
 #[test]
 fn leader_with_a_brief_disk_stall_stays_leader_and_delays_its_own_acks() {
     let cluster = Cluster::start();
-    let before = cluster.leader().sees();
+    let before = cluster.leader().leader_and_term();
     cluster.leader().disk.shut();
     let began = Instant::now();
-    let mut own = cluster.leader().put("own");
+    let mut leader_write = cluster.leader().put("own");
     let mut writes = 0;
     while began.elapsed() < Duration::from_secs(1) {
         for follower in cluster.followers() {
             let mut write = follower.put(&format!("key{writes}"));
-            assert!(cluster.is_done(&mut write, PATIENCE), "two of three have it on disk");
+            assert!(cluster.is_done(&mut write, TIMEOUT), "a quorum has persisted the write");
             writes += 1;
         }
     }
-    assert!(own.try_recv().is_err(), "it is not on this member's disk");
+    assert!(leader_write.try_recv().is_err(), "the stalled member must not acknowledge the write");
     for member in &cluster.members {
-        assert_eq!(member.sees(), before, "an election in {:?}", began.elapsed());
+        assert_eq!(
+            member.leader_and_term(),
+            before,
+            "the leader or term changed within {:?}",
+            began.elapsed()
+        );
     }
     cluster.leader().disk.open();
-    assert!(cluster.is_done(&mut own, PATIENCE));
+    assert!(cluster.is_done(&mut leader_write, TIMEOUT));
     let mut last = cluster.leader().put("last");
-    assert!(cluster.is_done(&mut last, PATIENCE));
+    assert!(cluster.is_done(&mut last, TIMEOUT));
     assert_eq!(cluster.leader().state().reader.current_revision(), writes + 3);
     cluster.stop();
 }
@@ -280,34 +285,34 @@ fn leader_with_a_brief_disk_stall_stays_leader_and_delays_its_own_acks() {
 fn leader_disk_stall_does_not_expire_leases() {
     // All members avoid leadership, so the leader does not transfer leadership during the stall.
     let features = vec![Feature { name: "AvoidLeadership", beta: false, enabled: true }];
-    let cluster = Cluster::start_as(&Config { features, ..Config::default() });
+    let cluster = Cluster::start_with(&Config { features, ..Config::default() });
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 2 };
     let mut granted = cluster.leader().propose(RequestKind::LeaseGrant, &grant);
-    assert!(cluster.is_done(&mut granted, PATIENCE));
+    assert!(cluster.is_done(&mut granted, TIMEOUT));
     cluster.leader().disk.shut();
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(4) {
         for follower in cluster.followers() {
             let mut write = follower.put("key");
-            assert!(cluster.is_done(&mut write, PATIENCE), "two of three have it on disk");
+            assert!(cluster.is_done(&mut write, TIMEOUT), "a quorum has persisted the write");
         }
     }
     cluster.leader().disk.open();
     let mut last = cluster.leader().put("last");
-    assert!(cluster.is_done(&mut last, PATIENCE));
+    assert!(cluster.is_done(&mut last, TIMEOUT));
     let member = cluster.leader().state();
     let began = Instant::now();
     let renewed = member.internals().lessor.lock().renew(7, member.lifecycle.now());
-    assert_eq!(renewed.map(|renewed| renewed.ttl), Ok(2), "it has not run out, nor been revoked");
+    assert_eq!(renewed.map(|renewed| renewed.ttl), Ok(2), "the lease is still alive");
     // Stop renewing, so that the lease expires. Meanwhile the followers must keep committing writes, although the
     // leader's disk is still stalled.
     while member.leases.lessor().time_to_live(7, member.lifecycle.now(), false).is_some() {
-        assert!(began.elapsed() < PATIENCE, "it lives for ever");
+        assert!(began.elapsed() < TIMEOUT, "the lease never expired");
         for follower in cluster.followers() {
-            assert!(cluster.is_done(&mut follower.put("key"), PATIENCE));
+            assert!(cluster.is_done(&mut follower.put("key"), TIMEOUT));
         }
     }
-    assert!(began.elapsed() >= Duration::from_secs(2), "before its time");
+    assert!(began.elapsed() >= Duration::from_secs(2), "the lease expired too early");
     cluster.stop();
 }
 
@@ -315,77 +320,77 @@ fn leader_disk_stall_does_not_expire_leases() {
 #[test]
 fn checkpointed_lease_ttl_is_not_reset_by_a_leader_change() {
     let gate = |name| Feature { name, beta: false, enabled: true };
-    let cluster = Cluster::start_as(&Config {
+    let cluster = Cluster::start_with(&Config {
         lease_checkpoint_interval: Duration::from_millis(100),
         features: vec![gate("LeaseCheckpoint"), gate("LeaseCheckpointPersist")],
         ..Config::default()
     });
     // The lease's remaining TTL in seconds, according to the leader.
-    let left = |member: &Member| {
+    let remaining_ttl = |member: &Member| {
         let state = member.state();
         let lease = state.leases.lessor().time_to_live(7, state.lifecycle.now(), false);
         lease.and_then(|lease| lease.remaining)
     };
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
     let mut granted = cluster.leader().propose(RequestKind::LeaseGrant, &grant);
-    assert!(cluster.is_done(&mut granted, PATIENCE));
+    assert!(cluster.is_done(&mut granted, TIMEOUT));
     let began = Instant::now();
-    while left(cluster.leader()).expect("it leads") > 595 {
-        assert!(began.elapsed() < PATIENCE, "its time stands still");
-        assert!(cluster.is_done(&mut cluster.leader().put("key"), PATIENCE));
+    while remaining_ttl(cluster.leader()).expect("the leader knows the remaining TTL") > 595 {
+        assert!(began.elapsed() < TIMEOUT, "the remaining TTL does not decrease");
+        assert!(cluster.is_done(&mut cluster.leader().put("key"), TIMEOUT));
     }
-    let next = cluster.followers().next().expect("three members");
+    let next = cluster.followers().next().expect("the cluster has followers");
     cluster.leader().state().raft.send(Event::Transfer(next.state().member_id));
     let began = Instant::now();
-    while left(next).is_none() {
-        assert!(began.elapsed() < PATIENCE, "it does not lead");
-        cluster.is_done(&mut next.put("key"), AGAIN);
+    while remaining_ttl(next).is_none() {
+        assert!(began.elapsed() < TIMEOUT, "the transferee did not become the leader");
+        cluster.is_done(&mut next.put("key"), RETRY_INTERVAL);
     }
     // The new leader adds an election timeout to the stored remaining time.
-    let left = left(next).expect("it leads");
-    assert!(left < 599, "{left} seconds");
+    let remaining_ttl = remaining_ttl(next).expect("the leader knows the remaining TTL");
+    assert!(remaining_ttl < 599, "{remaining_ttl} seconds");
     cluster.stop();
 }
 
 #[test]
 fn hanging_leader_disk_causes_failover_and_writes_resume() {
     let cluster = Cluster::start();
-    let old = cluster.leader().sees().0;
+    let old = cluster.leader().leader_and_term().0;
     cluster.leader().disk.shut();
     let began = Instant::now();
-    let mut own = cluster.leader().put("own");
+    let mut leader_write = cluster.leader().put("own");
     let mut resumed = None;
-    while resumed.is_none() && began.elapsed() < PATIENCE {
+    while resumed.is_none() && began.elapsed() < TIMEOUT {
         for follower in cluster.followers() {
             let mut write = follower.put("key");
-            let is_done = cluster.is_done(&mut write, AGAIN);
-            let leader = follower.sees().0;
+            let is_done = cluster.is_done(&mut write, RETRY_INTERVAL);
+            let leader = follower.leader_and_term().0;
             if is_done && leader.is_some() && leader != old {
                 resumed.get_or_insert(began.elapsed());
             }
         }
     }
-    let resumed = resumed.expect("another member leads");
+    let resumed = resumed.expect("writes resume under a new leader");
     assert!(resumed > Duration::from_millis(1900), "{resumed:?}");
     assert!(resumed < Duration::from_secs(10), "{resumed:?}");
-    assert!(own.try_recv().is_err(), "it is not on this member's disk");
+    assert!(leader_write.try_recv().is_err(), "the stalled member must not acknowledge the write");
     cluster.leader().disk.open();
     let mut last = cluster.leader().put("last");
-    assert!(cluster.is_done(&mut last, PATIENCE), "the member is one again");
+    assert!(cluster.is_done(&mut last, TIMEOUT), "the former leader accepts writes again");
     cluster.stop();
 }
 
 #[test]
 fn write_persisted_only_on_the_leader_is_not_acknowledged() {
     let cluster = Cluster::start();
-    let before = cluster.leader().sees();
+    let before = cluster.leader().leader_and_term();
     cluster.followers().for_each(|follower| follower.disk.shut());
     let mut write = cluster.leader().put("key");
-    let wait = 2 * Config::default().election_timeout;
-    assert!(!cluster.is_done(&mut write, wait), "the leader's disk alone is no quorum");
-    assert_eq!(cluster.leader().sees(), before, "heartbeats are answered meanwhile");
+    let timeout = 2 * Config::default().election_timeout;
+    assert!(!cluster.is_done(&mut write, timeout), "the leader's disk alone is no quorum");
+    assert_eq!(cluster.leader().leader_and_term(), before, "heartbeats are answered meanwhile");
     cluster.followers().take(1).for_each(|follower| follower.disk.open());
-    assert!(cluster.is_done(&mut write, PATIENCE));
+    assert!(cluster.is_done(&mut write, TIMEOUT));
     cluster.followers().for_each(|follower| follower.disk.open());
     cluster.stop();
 }

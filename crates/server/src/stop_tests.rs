@@ -30,38 +30,38 @@ pub(crate) fn with_a_slow_client(directory: &tempfile::TempDir) -> (RunningMembe
         Default::default(),
         &mut None,
     );
-    let handle = handle.expect("a member");
+    let handle = handle.expect("the member starts");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.expect("a runtime").block_on(handle.ready());
-    let mut client = TcpStream::connect(&handle.addresses()[0]).expect("a connection");
+    runtime.expect("the runtime starts").block_on(handle.ready());
+    let mut client = TcpStream::connect(&handle.addresses()[0]).expect("the client connects");
     let head = "POST /v3/kv/range HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\nExpect: 100-continue\r\n\r\n";
-    client.write_all(head.as_bytes()).expect("sent");
-    let mut goes_on = [0; 25];
-    client.read_exact(&mut goes_on).expect("the server waits for the body");
-    assert!(goes_on.starts_with(b"HTTP/1.1 100 Continue"));
+    client.write_all(head.as_bytes()).expect("the request is sent");
+    let mut interim_response = [0; 25];
+    client.read_exact(&mut interim_response).expect("the server waits for the body");
+    assert!(interim_response.starts_with(b"HTTP/1.1 100 Continue"));
     (handle, client)
 }
 
 #[test]
 fn restart_for_a_snapshot_does_not_wait_for_slow_clients() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a temporary directory is created");
     let (member, client) = with_a_slow_client(&directory);
-    let patience = member.state.config.request_timeout();
+    let timeout = member.state.config.request_timeout();
     member.state.lifecycle.advance(Transition::Stop(StopReason::Snapshot));
     let began = Instant::now();
     let handover = member.hand_over();
-    assert!(began.elapsed() < patience - Duration::from_secs(1), "{:?}", began.elapsed());
+    assert!(began.elapsed() < timeout - Duration::from_secs(1), "{:?}", began.elapsed());
     drop(client);
     handover.close();
 }
 
 #[test]
 fn request_waiting_for_a_restart_fails_if_the_server_stops() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a temporary directory is created");
     let (member, mut client) = with_a_slow_client(&directory);
     member.state.lifecycle.advance(Transition::Stop(StopReason::Snapshot));
     let handover = member.hand_over();
-    client.write_all(b"{       }").expect("sent");
+    client.write_all(b"{       }").expect("the request is sent");
     handover.close();
     let mut response = String::new();
     client.read_to_string(&mut response).expect("the server closes the connection");

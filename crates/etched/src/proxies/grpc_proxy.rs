@@ -82,44 +82,44 @@ flags! {
         "Maximum number of open streams on one client connection";
 }
 
-pub(super) fn start(given: &ParsedArguments) -> Result<(), StartError> {
-    check(given)?;
-    super::start_log(if given.get(&DEBUG) { Level::Debug } else { Level::Info });
-    grpc::run(settings(given)?)
+pub(super) fn start(args: &ParsedArguments) -> Result<(), StartError> {
+    check(args)?;
+    super::start_log(if args.get(&DEBUG) { Level::Debug } else { Level::Info });
+    grpc::run(settings(args)?)
 }
 
 /// Rejects invalid combinations of flags.
-fn check(given: &ParsedArguments) -> Result<(), StartError> {
-    let prefix = given.text(&RESOLVER_PREFIX);
-    let ttl = given.get(&RESOLVER_TTL);
+fn check(args: &ParsedArguments) -> Result<(), StartError> {
+    let prefix = args.text(&RESOLVER_PREFIX);
+    let ttl = args.get(&RESOLVER_TTL);
     if !prefix.is_empty() && ttl < 1 {
         return Err(StartError::line(format!("invalid resolver-ttl {ttl}")));
     }
     if prefix.is_empty() && ttl > 0 {
         return Err(StartError::line("invalid resolver-prefix \"\""));
     }
-    if !prefix.is_empty() && given.text(&ADVERTISE).is_empty() {
+    if !prefix.is_empty() && args.text(&ADVERTISE).is_empty() {
         return Err(StartError::line("invalid advertise-client-url \"\""));
     }
-    if given.get(&AUTO_TLS) && given.get(&VALIDITY) == 0 {
+    if args.get(&AUTO_TLS) && args.get(&VALIDITY) == 0 {
         return Err(StartError::line(
             "selfSignedCertValidity is invalid,it should be greater than 0",
         ));
     }
-    let min = version(given, &TLS_MIN)?;
-    let max = version(given, &TLS_MAX)?;
+    let min = version(args, &TLS_MIN)?;
+    let max = version(args, &TLS_MAX)?;
     if max.is_some() && min > max {
-        let min = given.text(&TLS_MIN);
-        let max = given.text(&TLS_MAX);
+        let min = args.text(&TLS_MIN);
+        let max = args.text(&TLS_MAX);
         return Err(StartError::line(format!(
             "min version ({min}) is greater than max version ({max})"
         )));
     }
-    if min == Some(TlsVersion::Tls13) && !given.get(&CIPHER_SUITES).is_empty() {
+    if min == Some(TlsVersion::Tls13) && !args.get(&CIPHER_SUITES).is_empty() {
         let text = "cipher suites cannot be configured when only TLS1.3 is enabled";
         return Err(StartError::line(text));
     }
-    if !given.text(&LEASING).is_empty() {
+    if !args.text(&LEASING).is_empty() {
         return Err(StartError::line(
             "--experimental-leasing-prefix is not supported by etched: its cache could answer with old data",
         ));
@@ -127,8 +127,8 @@ fn check(given: &ParsedArguments) -> Result<(), StartError> {
     Ok(())
 }
 
-fn version(given: &ParsedArguments, flag: &Flag<String>) -> Result<Option<TlsVersion>, StartError> {
-    match given.text(flag) {
+fn version(args: &ParsedArguments, flag: &Flag<String>) -> Result<Option<TlsVersion>, StartError> {
+    match args.text(flag) {
         "" => Ok(None),
         "TLS1.2" => Ok(Some(TlsVersion::Tls12)),
         "TLS1.3" => Ok(Some(TlsVersion::Tls13)),
@@ -141,68 +141,68 @@ fn version(given: &ParsedArguments, flag: &Flag<String>) -> Result<Option<TlsVer
 }
 
 /// Returns the flag's limit in bytes, or `default` if it is not positive.
-fn bytes(given: &ParsedArguments, flag: &Flag<i64>, default: usize) -> usize {
-    usize::try_from(given.get(flag)).ok().filter(|bytes| *bytes > 0).unwrap_or(default)
+fn bytes(args: &ParsedArguments, flag: &Flag<i64>, default: usize) -> usize {
+    usize::try_from(args.get(flag)).ok().filter(|bytes| *bytes > 0).unwrap_or(default)
 }
 
 /// Returns the TLS settings for serving clients. With `--auto-tls`, generates a certificate if none is configured.
-fn client_tls(given: &ParsedArguments) -> Result<Option<TlsInfo>, StartError> {
-    let mut info = tls_files(given, [&CERT, &KEY, &CA]);
-    if info.is_none() && given.get(&AUTO_TLS) {
-        let directory = PathBuf::from(given.text(&DATA_DIR)).join("fixtures").join("proxy");
-        let address = given.text(&LISTEN);
+fn client_tls(args: &ParsedArguments) -> Result<Option<TlsInfo>, StartError> {
+    let mut info = tls_files(args, [&CERT, &KEY, &CA]);
+    if info.is_none() && args.get(&AUTO_TLS) {
+        let directory = PathBuf::from(args.text(&DATA_DIR)).join("fixtures").join("proxy");
+        let address = args.text(&LISTEN);
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        let years = given.get(&VALIDITY);
+        let years = args.get(&VALIDITY);
         info = Some(self_signed(&directory, &[host], years).map_err(StartError::line)?);
     }
     let Some(mut info) = info else { return Ok(None) };
-    info.crl_file = given.path(&CRL_FILE);
-    info.cipher_suites = given.get(&CIPHER_SUITES);
+    info.crl_file = args.path(&CRL_FILE);
+    info.cipher_suites = args.get(&CIPHER_SUITES);
     check_cipher_suites(&info.cipher_suites).map_err(StartError::line)?;
-    info.min_version = version(given, &TLS_MIN)?;
-    info.max_version = version(given, &TLS_MAX)?;
+    info.min_version = version(args, &TLS_MIN)?;
+    info.max_version = version(args, &TLS_MAX)?;
     Ok(Some(info))
 }
 
 /// Returns the certificate, key and CA paths, or `None` if none of the three flags is set.
-fn tls_files(given: &ParsedArguments, [cert, key, ca]: [&Flag<String>; 3]) -> Option<TlsInfo> {
-    let cert_file = given.path(cert);
-    let key_file = given.path(key);
-    let trusted_ca_file = given.path(ca);
-    let has_one = cert_file.is_some() || key_file.is_some() || trusted_ca_file.is_some();
-    has_one.then(|| TlsInfo { cert_file, key_file, trusted_ca_file, ..TlsInfo::default() })
+fn tls_files(args: &ParsedArguments, [cert, key, ca]: [&Flag<String>; 3]) -> Option<TlsInfo> {
+    let cert_file = args.path(cert);
+    let key_file = args.path(key);
+    let trusted_ca_file = args.path(ca);
+    let has_any = cert_file.is_some() || key_file.is_some() || trusted_ca_file.is_some();
+    has_any.then(|| TlsInfo { cert_file, key_file, trusted_ca_file, ..TlsInfo::default() })
 }
 
-fn settings(given: &ParsedArguments) -> Result<Settings, StartError> {
-    let time = |flag: &Flag<GoDuration>| given.get(flag).to_duration();
-    let prefix = given.get(&RESOLVER_PREFIX);
-    let ttl = given.get(&RESOLVER_TTL);
+fn settings(args: &ParsedArguments) -> Result<Settings, StartError> {
+    let duration = |flag: &Flag<GoDuration>| args.get(flag).to_duration();
+    let prefix = args.get(&RESOLVER_PREFIX);
+    let ttl = args.get(&RESOLVER_TTL);
     Ok(Settings {
-        listen_addr: given.get(&LISTEN),
-        metrics_addr: given.get(&METRICS),
-        client_tls: client_tls(given)?,
-        endpoints: given.get(&ENDPOINTS),
-        discovery: discovery(given, &DOMAIN, &SERVER_CA),
-        sync_interval: time(&SYNC),
-        server_tls: tls_files(given, [&SERVER_CERT, &SERVER_KEY, &SERVER_CA]),
-        skip_verify: given.get(&SKIP_VERIFY),
+        listen_addr: args.get(&LISTEN),
+        metrics_addr: args.get(&METRICS),
+        client_tls: client_tls(args)?,
+        endpoints: args.get(&ENDPOINTS),
+        discovery: discovery(args, &DOMAIN, &SERVER_CA),
+        sync_interval: duration(&SYNC),
+        server_tls: tls_files(args, [&SERVER_CERT, &SERVER_KEY, &SERVER_CA]),
+        skip_verify: args.get(&SKIP_VERIFY),
         keep_alive: KeepAlive {
-            interval: time(&DIAL_KEEPALIVE_TIME),
-            timeout: time(&DIAL_KEEPALIVE_TIMEOUT),
-            without_calls: given.get(&PERMIT_WITHOUT_STREAM),
+            interval: duration(&DIAL_KEEPALIVE_TIME),
+            timeout: duration(&DIAL_KEEPALIVE_TIMEOUT),
+            without_calls: args.get(&PERMIT_WITHOUT_STREAM),
         },
         // The defaults are those of etcd's client library.
-        max_send_bytes: bytes(given, &SEND_BYTES, 2 << 20),
-        max_recv_bytes: bytes(given, &RECEIVE_BYTES, i32::MAX as usize),
-        advertise_url: given.get(&ADVERTISE),
+        max_send_bytes: bytes(args, &SEND_BYTES, 2 << 20),
+        max_recv_bytes: bytes(args, &RECEIVE_BYTES, i32::MAX as usize),
+        advertise_url: args.get(&ADVERTISE),
         resolver: (!prefix.is_empty()).then_some(Resolver { prefix, ttl }),
-        namespace: given.get(&NAMESPACE),
-        max_streams: given.get(&STREAMS),
-        ping_interval: time(&KEEPALIVE_INTERVAL),
-        ping_timeout: time(&KEEPALIVE_TIMEOUT),
-        pprof: given.get(&PPROF),
-        ordering: given.get(&ORDERING),
-        log_messages: given.get(&LOG_MESSAGES),
+        namespace: args.get(&NAMESPACE),
+        max_streams: args.get(&STREAMS),
+        ping_interval: duration(&KEEPALIVE_INTERVAL),
+        ping_timeout: duration(&KEEPALIVE_TIMEOUT),
+        pprof: args.get(&PPROF),
+        ordering: args.get(&ORDERING),
+        log_messages: args.get(&LOG_MESSAGES),
     })
 }

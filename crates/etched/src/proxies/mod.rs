@@ -63,22 +63,22 @@ pub(crate) fn run(arguments: &[String]) -> Option<ExitCode> {
     let selection =
         PROXIES.select(&arguments[1..], Search { prefixes: false, after_switches: false });
     let usage = selection.usage(&[]);
-    let given = match selection.parse() {
-        Ok(given) => given,
+    let args = match selection.parse() {
+        Ok(args) => args,
         Err(error) => {
             print_err(&format!("Error: {error}\n{usage}\n{error}"));
             return Some(ExitCode::FAILURE);
         }
     };
-    let Some(start) = selection.command.run.filter(|_| !given.get(&HELP)) else {
+    let Some(start) = selection.command.run.filter(|_| !args.get(&HELP)) else {
         print_out(&format!("{}\n\n{usage}", selection.command.about));
         return Some(ExitCode::SUCCESS);
     };
     signals::ignore();
-    Some(match start(&given) {
+    Some(match start(&args) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(refusal) => {
-            match refusal {
+        Err(error) => {
+            match error {
                 StartError::Stdout(text) => print_out(&with_go_error_texts(&text)),
                 StartError::Stderr(text) => print_err(&with_go_error_texts(&text)),
             }
@@ -96,22 +96,22 @@ fn start_log(level: Level) {
     dispatcher::set_global_default(log).expect("nothing else sets the subscriber");
 }
 
-fn start_gateway(given: &ParsedArguments) -> Result<(), StartError> {
+fn start_gateway(args: &ParsedArguments) -> Result<(), StartError> {
     start_log(Level::Info);
     tracing::info!(args = ?std::env::args().collect::<Vec<_>>(), "Running: ");
     gateway::run(&gateway::Settings {
-        listen_addr: given.text(&LISTEN).to_owned(),
-        endpoints: given.get(&ENDPOINTS),
-        discovery: discovery(given, &GATEWAY_DOMAIN, &GATEWAY_CA),
-        retry_delay: given.get(&RETRY_DELAY).to_duration(),
+        listen_addr: args.text(&LISTEN).to_owned(),
+        endpoints: args.get(&ENDPOINTS),
+        discovery: discovery(args, &GATEWAY_DOMAIN, &GATEWAY_CA),
+        retry_delay: args.get(&RETRY_DELAY).to_duration(),
     })
 }
 
-fn discovery(given: &ParsedArguments, domain: &Flag<String>, ca: &Flag<String>) -> Discovery {
+fn discovery(args: &ParsedArguments, domain: &Flag<String>, ca: &Flag<String>) -> Discovery {
     Discovery {
-        domain: given.text(domain).to_owned(),
-        service_suffix: given.text(&DISCOVERY_NAME).to_owned(),
-        insecure: given.get(&INSECURE_DISCOVERY),
-        ca_file: given.path(ca),
+        domain: args.text(domain).to_owned(),
+        service_suffix: args.text(&DISCOVERY_NAME).to_owned(),
+        insecure: args.get(&INSECURE_DISCOVERY),
+        ca_file: args.path(ca),
     }
 }

@@ -17,12 +17,12 @@ fn script(shell: &str) -> String {
 
 /// Creates a temporary directory containing the completion script, an empty subdirectory and an empty file.
 fn directory(shell: &str) -> (tempfile::TempDir, PathBuf) {
-    let kept = tempfile::tempdir().unwrap();
-    let path = kept.path().to_owned();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().to_owned();
     std::fs::write(path.join("script"), script(shell)).unwrap();
     std::fs::create_dir(path.join("data dir")).unwrap();
     std::fs::write(path.join("snapshot one"), "").unwrap();
-    (kept, path)
+    (temp_dir, path)
 }
 
 /// Returns the shell's executable. If it is not installed, reports the test as skipped and returns `None`.
@@ -50,7 +50,7 @@ fn text(output: &Output) -> String {
 }
 
 /// Returns bash's completions for the last of `words`.
-fn offered(directory: &Path, words: &[&str]) -> Vec<String> {
+fn completions(directory: &Path, words: &[&str]) -> Vec<String> {
     let program = "source ./script; COMP_WORDS=(\"$@\"); COMP_CWORD=$(($# - 1)); _etchedutl; \
                    printf '%s\\n' \"${COMPREPLY[@]}\"";
     let mut arguments = vec!["--norc", "-c", program, "bash"];
@@ -61,31 +61,34 @@ fn offered(directory: &Path, words: &[&str]) -> Vec<String> {
 
 #[test]
 fn bash_completion_offers_commands_flags_and_values() {
-    let (_kept, directory) = directory("bash");
-    let offered = |words: &[&str]| offered(&directory, words).join(" ");
+    let (_temp_dir, directory) = directory("bash");
+    let completions = |words: &[&str]| completions(&directory, words).join(" ");
     assert_eq!(
-        offered(&["etchedutl", ""]),
+        completions(&["etchedutl", ""]),
         "backup cluster completion console defrag hashkv help migrate recover snapshot status version"
     );
-    assert_eq!(offered(&["etchedutl", "h"]), "hashkv help");
-    assert_eq!(offered(&["etchedutl", "snapshot", ""]), "restore status");
-    assert_eq!(offered(&["etchedutl", "-w", "json", "snapshot", "r"]), "restore");
-    assert_eq!(offered(&["etchedutl", "completion", ""]), "bash zsh fish powershell");
-    assert_eq!(offered(&["etchedutl", "help", "sn"]), "snapshot");
+    assert_eq!(completions(&["etchedutl", "h"]), "hashkv help");
+    assert_eq!(completions(&["etchedutl", "snapshot", ""]), "restore status");
+    assert_eq!(completions(&["etchedutl", "-w", "json", "snapshot", "r"]), "restore");
+    assert_eq!(completions(&["etchedutl", "completion", ""]), "bash zsh fish powershell");
+    assert_eq!(completions(&["etchedutl", "help", "sn"]), "snapshot");
     assert_eq!(
-        offered(&["etchedutl", "snapshot", "restore", "x", "--initial-c"]),
+        completions(&["etchedutl", "snapshot", "restore", "x", "--initial-c"]),
         "--initial-cluster --initial-cluster-token"
     );
-    assert_eq!(offered(&["etchedutl", "defrag", "--data-dir", ""]), "data dir");
-    assert_eq!(offered(&["etchedutl", "defrag", "--data-dir", "=", "da"]), "data dir");
-    assert_eq!(offered(&["etchedutl", "hashkv", "snap"]), "snapshot one");
-    assert_eq!(offered(&["etchedutl", "hashkv", "x", "-w", ""]), "simple json fields table");
-    assert_eq!(offered(&["etchedutl", "hashkv", "--write-out", "="]), "simple json fields table");
-    assert_eq!(offered(&["etchedutl", "hashkv", "--rev", ""]), "");
+    assert_eq!(completions(&["etchedutl", "defrag", "--data-dir", ""]), "data dir");
+    assert_eq!(completions(&["etchedutl", "defrag", "--data-dir", "=", "da"]), "data dir");
+    assert_eq!(completions(&["etchedutl", "hashkv", "snap"]), "snapshot one");
+    assert_eq!(completions(&["etchedutl", "hashkv", "x", "-w", ""]), "simple json fields table");
+    assert_eq!(
+        completions(&["etchedutl", "hashkv", "--write-out", "="]),
+        "simple json fields table"
+    );
+    assert_eq!(completions(&["etchedutl", "hashkv", "--rev", ""]), "");
 }
 
 /// Types `keys` into an interactive shell on a terminal, and returns the terminal's output.
-fn typed(directory: &Path, shell: &str, keys: &str) -> String {
+fn type_in_terminal(directory: &Path, shell: &str, keys: &str) -> String {
     let mut child = Command::new("script")
         .current_dir(directory)
         .args(["-qfec", shell, "/dev/null"])
@@ -105,45 +108,45 @@ const ECHO: &str = "etchedutl() { printf 'called:%s;' \"$@\"; }\n";
 #[test]
 fn tab_completion_works_in_interactive_bash() {
     let Some(_) = program("script", "tab_completion_works_in_interactive_bash") else { return };
-    let (_kept, directory) = directory("bash");
+    let (_temp_dir, directory) = directory("bash");
     let keys = format!(
         "source ./script\n{ECHO}etchedutl sna\tsta\tsnap\t\netchedutl def\t--da\tda\t\nexit\n"
     );
-    let shown = typed(&directory, "bash --norc --noprofile -i", &keys);
-    assert!(shown.contains("called:snapshot;called:status;called:snapshot one;"), "{shown}");
-    assert!(shown.contains("called:defrag;called:--data-dir;called:data dir"), "{shown}");
+    let screen = type_in_terminal(&directory, "bash --norc --noprofile -i", &keys);
+    assert!(screen.contains("called:snapshot;called:status;called:snapshot one;"), "{screen}");
+    assert!(screen.contains("called:defrag;called:--data-dir;called:data dir"), "{screen}");
 }
 
 #[test]
 fn tab_completion_works_in_interactive_zsh() {
     let Some(_) = program("script", "tab_completion_works_in_interactive_zsh") else { return };
     let Some(zsh) = program("zsh", "tab_completion_works_in_interactive_zsh") else { return };
-    let (_kept, directory) = directory("zsh");
+    let (_temp_dir, directory) = directory("zsh");
     assert_eq!(text(&run(&directory, &zsh, &["-n", "script"])), "");
     let keys = format!(
         "autoload -U compinit; compinit -u -D\nsource ./script\n{ECHO}\
          etchedutl sna\tsta\tsnap\t\netchedutl def\t--da\tda\t\nexit\n"
     );
-    let shown = typed(&directory, &format!("'{zsh}' -f -i"), &keys);
-    assert!(shown.contains("called:snapshot;called:status;called:snapshot one;"), "{shown}");
-    assert!(shown.contains("called:defrag;called:--data-dir;called:data dir"), "{shown}");
+    let screen = type_in_terminal(&directory, &format!("'{zsh}' -f -i"), &keys);
+    assert!(screen.contains("called:snapshot;called:status;called:snapshot one;"), "{screen}");
+    assert!(screen.contains("called:defrag;called:--data-dir;called:data dir"), "{screen}");
 }
 
 #[test]
 fn fish_completion_offers_commands_and_values() {
     let Some(fish) = program("fish", "fish_completion_offers_commands_and_values") else { return };
-    let (_kept, directory) = directory("fish");
-    let offered = |line: &str| {
+    let (_temp_dir, directory) = directory("fish");
+    let completions = |line: &str| {
         let program = format!("source ./script; complete -C '{line}'");
         let output = text(&run(&directory, &fish, &["--no-config", "-c", &program]));
         let words = output.lines().map(|line| line.split('\t').next().unwrap_or_default());
         words.collect::<Vec<_>>().join(" ")
     };
-    assert_eq!(offered("etchedutl h"), "hashkv help");
-    assert_eq!(offered("etchedutl -w json snapshot "), "restore status");
-    assert_eq!(offered("etchedutl defrag --data-dir da"), "data dir/");
-    assert_eq!(offered("etchedutl hashkv x -w j"), "json");
-    assert_eq!(offered("etchedutl hashkv snap"), "snapshot one");
+    assert_eq!(completions("etchedutl h"), "hashkv help");
+    assert_eq!(completions("etchedutl -w json snapshot "), "restore status");
+    assert_eq!(completions("etchedutl defrag --data-dir da"), "data dir/");
+    assert_eq!(completions("etchedutl hashkv x -w j"), "json");
+    assert_eq!(completions("etchedutl hashkv snap"), "snapshot one");
 }
 
 #[test]
@@ -152,7 +155,10 @@ fn powershell_script_covers_subcommands_and_has_balanced_brackets() {
     for (open, close) in [('{', '}'), ('(', ')')] {
         assert_eq!(script.matches(open).count(), script.matches(close).count());
     }
-    for place in ["''", "'snapshot restore'", "'defrag'", "'completion'"] {
-        assert!(script.contains(&format!("            {place} {{ $file = $")), "{place}");
+    for command_path in ["''", "'snapshot restore'", "'defrag'", "'completion'"] {
+        assert!(
+            script.contains(&format!("            {command_path} {{ $file = $")),
+            "{command_path}"
+        );
     }
 }

@@ -9,12 +9,12 @@ use etched_config::settings::{SettingsError, logging};
 use etched_server::AutoCompaction;
 
 fn try_settings(text: &str) -> Result<Settings, SettingsError> {
-    let values = read(text).expect("a file that can be read");
+    let values = read(text).expect("the config file is valid");
     Settings::new(&values, logging(&values)?)
 }
 
-fn refused(text: &str) -> String {
-    read(text).expect_err("a file that is refused").to_string()
+fn read_error(text: &str) -> String {
+    read(text).expect_err("the config file is invalid").to_string()
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn empty_strings_keep_list_and_choice_defaults() {
 
 #[test]
 fn wrong_value_types_are_rejected_with_the_expected_type() {
-    for (text, words) in [
+    for (text, expected) in [
         (
             "watch-progress-notify-interval: 10m",
             "config file: watch-progress-notify-interval takes a whole number of nanoseconds \
@@ -119,14 +119,14 @@ fn wrong_value_types_are_rejected_with_the_expected_type() {
         ("feature-gates: Foo=true", "unrecognized feature gate: Foo"),
         ("initial-cluster-state: foo", "unexpected clusterState \"foo\""),
     ] {
-        assert_eq!(refused(text), words, "{text}");
+        assert_eq!(read_error(text), expected, "{text}");
     }
 }
 
 #[test]
 fn non_map_invalid_or_missing_config_file_is_rejected() {
-    assert!(refused("- a\n").contains("a list instead of settings"));
-    assert!(refused("a: [\n").contains("is not YAML"));
+    assert!(read_error("- a\n").contains("a list instead of settings"));
+    assert!(read_error("a: [\n").contains("is not YAML"));
     assert!(matches!(load("no/such/file"), Err(ConfigFileError::Read { .. })));
 }
 

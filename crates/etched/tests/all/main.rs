@@ -3,7 +3,7 @@
 mod completion;
 mod config_file;
 mod flag_reference;
+mod hints;
 mod old_settings;
 mod settings;
-mod slips;
 mod texts;

@@ -24,8 +24,8 @@ fn with_file(text: &str) -> Option<Settings> {
 
 #[test]
 fn deprecated_flag_variable_or_key_acts_like_its_replacement() {
-    let nothing = "--name=default";
-    for (name, value, in_file, now) in [
+    let no_effect = "--name=default";
+    for (name, value, in_file, current) in [
         ("experimental-corrupt-check-time", "2s", "2000000000", "--corrupt-check-time=2s"),
         (
             "experimental-initial-corrupt-check",
@@ -34,19 +34,19 @@ fn deprecated_flag_variable_or_key_acts_like_its_replacement() {
             "--feature-gates=InitialCorruptCheck=true",
         ),
         ("experimental-compaction-batch-limit", "7", "7", "--compaction-batch-limit=7"),
-        ("enable-v2", "false", "false", nothing),
-        ("proxy", "off", "off", nothing),
-        ("discovery", "", "", nothing),
-        ("proxy-failure-wait", "5000", "5000", nothing),
-        ("logger", "capnslog", "capnslog", nothing),
-        ("discovery-fallback", "proxy", "proxy", nothing),
-        ("v2-deprecation", "not-yet", "not-yet", nothing),
+        ("enable-v2", "false", "false", no_effect),
+        ("proxy", "off", "off", no_effect),
+        ("discovery", "", "", no_effect),
+        ("proxy-failure-wait", "5000", "5000", no_effect),
+        ("logger", "capnslog", "capnslog", no_effect),
+        ("discovery-fallback", "proxy", "proxy", no_effect),
+        ("v2-deprecation", "not-yet", "not-yet", no_effect),
     ] {
-        let wanted = Some(start(&[now], &[]).unwrap());
+        let expected = Some(start(&[current], &[]).unwrap());
         let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
-        assert_eq!(start(&[&format!("--{name}={value}")], &[]), wanted, "{name}");
-        assert_eq!(start(&[], &[(&variable, value)]), wanted, "{variable}");
-        assert_eq!(with_file(&format!("{name}: {in_file}")), wanted, "key {name}");
+        assert_eq!(start(&[&format!("--{name}={value}")], &[]), expected, "{name}");
+        assert_eq!(start(&[], &[(&variable, value)]), expected, "{variable}");
+        assert_eq!(with_file(&format!("{name}: {in_file}")), expected, "key {name}");
     }
 }
 
@@ -62,11 +62,11 @@ fn invalid_deprecated_variable_or_key_is_ignored() {
         ("log-output", "default,stdout", "logger=capnslog"),
     ] {
         let flag = format!("--{other}");
-        let wanted = Some(start(&[&flag], &[]).unwrap());
+        let expected = Some(start(&[&flag], &[]).unwrap());
         let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
-        assert_eq!(start(&[&flag], &[(&variable, value)]), wanted, "{variable}");
+        assert_eq!(start(&[&flag], &[(&variable, value)]), expected, "{variable}");
         let file = format!("{name}: {value}\n{}", other.replace('=', ": "));
-        assert_eq!(with_file(&file), wanted, "key {name}");
+        assert_eq!(with_file(&file), expected, "key {name}");
         assert_eq!(start(&[&flag, &format!("--{name}={value}")], &[]), None, "flag {name}");
     }
 }
@@ -77,8 +77,9 @@ fn interdependent_deprecated_variables_take_effect_together() {
         ("ETCD_EXPERIMENTAL_ENABLE_LEASE_CHECKPOINT_PERSIST", "true"),
         ("ETCD_EXPERIMENTAL_ENABLE_LEASE_CHECKPOINT", "true"),
     ];
-    let wanted = start(&["--feature-gates=LeaseCheckpoint=true,LeaseCheckpointPersist=true"], &[]);
-    assert_eq!(start(&[], &both).unwrap(), wanted.unwrap());
+    let expected =
+        start(&["--feature-gates=LeaseCheckpoint=true,LeaseCheckpointPersist=true"], &[]);
+    assert_eq!(start(&[], &both).unwrap(), expected.unwrap());
 }
 
 #[test]
@@ -93,9 +94,9 @@ fn hold_cluster_version_flag_is_rejected_if_the_config_file_omits_it() {
 
 #[test]
 fn current_setting_overrides_the_deprecated_one() {
-    let now = ["--corrupt-check-time=1s", "--feature-gates=InitialCorruptCheck=false"];
+    let current = ["--corrupt-check-time=1s", "--feature-gates=InitialCorruptCheck=false"];
     let old = ["--experimental-initial-corrupt-check", "--experimental-corrupt-check-time", "2s"];
-    assert_eq!(start(&[&now[..], &old].concat(), &[]).unwrap(), start(&now, &[]).unwrap());
+    assert_eq!(start(&[&current[..], &old].concat(), &[]).unwrap(), start(&current, &[]).unwrap());
 }
 
 #[test]
@@ -106,7 +107,10 @@ fn v2_flags_are_rejected_but_a_restart_ignores_discovery_and_proxy_variables() {
     let starts = || {
         let by_flag = ["--enable-v2", "--proxy=on", "--discovery=x"]
             .map(|flag| start(&[&dir, flag], &[]).is_some());
-        assert!(start(&[&dir], &[("ETCD_ENABLE_V2", "true")]).is_some(), "charts set it");
+        assert!(
+            start(&[&dir], &[("ETCD_ENABLE_V2", "true")]).is_some(),
+            "Helm charts set this variable"
+        );
         (by_flag, start(&[&dir], &[("ETCD_PROXY", "on")]).is_some())
     };
     assert_eq!(starts(), ([false; 3], false));
@@ -137,8 +141,8 @@ fn list_whitespace_and_byte_order_marks_are_stripped() {
 
 #[test]
 fn etcd_3_4_log_settings_apply_only_as_flags() {
-    let usual = Some(start(&[], &[]).unwrap());
-    for (flag, variable, key, now) in [
+    let default = Some(start(&[], &[]).unwrap());
+    for (flag, variable, key, current) in [
         ("--debug", ("ETCD_DEBUG", "true"), "debug: true", "--log-level=debug"),
         (
             "--log-output=/dev/null",
@@ -147,9 +151,9 @@ fn etcd_3_4_log_settings_apply_only_as_flags() {
             "--log-outputs=/dev/null",
         ),
     ] {
-        assert_eq!(start(&[flag], &[]).unwrap(), start(&[now], &[]).unwrap());
-        assert_eq!(start(&[], &[variable]), usual, "{variable:?}");
-        assert_eq!(with_file(key), usual, "{key}");
+        assert_eq!(start(&[flag], &[]).unwrap(), start(&[current], &[]).unwrap());
+        assert_eq!(start(&[], &[variable]), default, "{variable:?}");
+        assert_eq!(with_file(key), default, "{key}");
     }
 }
 

@@ -16,12 +16,12 @@ use etched_server::{AutoCompaction, ClusterState};
 fn try_settings(arguments: &[&str]) -> Result<Settings, SettingsError> {
     let arguments: Vec<String> = arguments.iter().map(ToString::to_string).collect();
     let mut values = Values::default();
-    arguments::parse(&arguments, &mut values).expect("arguments that can be read");
+    arguments::parse(&arguments, &mut values).expect("the arguments parse");
     Settings::new(&values, logging(&values)?)
 }
 
 fn settings(arguments: &[&str]) -> Settings {
-    try_settings(arguments).expect("settings that are accepted")
+    try_settings(arguments).expect("the settings are valid")
 }
 
 #[test]
@@ -108,14 +108,14 @@ fn empty_url_list_keeps_the_default() {
 fn host_whitelist_and_cors_are_unrestricted_unless_listed() {
     let security = |arguments: &[&str]| settings(arguments).config;
     assert_eq!(security(&["--host-whitelist="]).host_whitelist, None);
-    let only = security(&["--host-whitelist=a,b", "--cors=http://a:1"]);
-    assert_eq!(only.host_whitelist.unwrap(), ["a", "b"]);
-    assert_eq!(only.cors.unwrap(), ["http://a:1"]);
+    let restricted = security(&["--host-whitelist=a,b", "--cors=http://a:1"]);
+    assert_eq!(restricted.host_whitelist.unwrap(), ["a", "b"]);
+    assert_eq!(restricted.cors.unwrap(), ["http://a:1"]);
 }
 
 #[test]
 fn no_op_flags_are_accepted() {
-    let given = settings(&[
+    let with_flags = settings(&[
         "--snapshot-count=5",
         "--max-wals=0",
         "--max-snapshots=1",
@@ -126,7 +126,7 @@ fn no_op_flags_are_accepted() {
         "--force=x",
         "-vv",
     ]);
-    assert_eq!(given, settings(&[]));
+    assert_eq!(with_flags, settings(&[]));
 }
 
 #[test]
@@ -152,40 +152,51 @@ fn log_outputs_level_and_format_are_parsed() {
 
 #[test]
 fn invalid_initial_cluster_is_rejected_with_etcd_messages() {
-    let refused = |arguments: &[&str]| {
-        initial_cluster(&settings(arguments)).expect_err("no cluster").to_string()
+    let error_for = |arguments: &[&str]| {
+        initial_cluster(&settings(arguments))
+            .expect_err("the initial cluster is invalid")
+            .to_string()
     };
     assert_eq!(
-        refused(&["--initial-cluster=a=http://localhost:2380"]),
+        error_for(&["--initial-cluster=a=http://localhost:2380"]),
         "couldn't find local name \"default\" in the initial cluster configuration"
     );
     assert_eq!(
-        refused(&["--initial-cluster="]),
+        error_for(&["--initial-cluster="]),
         "couldn't find local name \"default\" in the initial cluster configuration"
     );
     assert_eq!(
-        refused(&["--initial-cluster=default"]),
+        error_for(&["--initial-cluster=default"]),
         "error setting up initial cluster: URL scheme must be http, https, unix, or unixs: "
     );
     assert_eq!(
-        refused(&["--initial-cluster=default=http://localhost:2381"]),
+        error_for(&["--initial-cluster=default=http://localhost:2381"]),
         "--initial-cluster has default=http://localhost:2381 but missing from \
          --initial-advertise-peer-urls=http://localhost:2380 (resolved urls: \
          \"http://localhost:2380\" != \"http://localhost:2381\")"
     );
     assert_eq!(
-        refused(&["--name=x", "--initial-cluster=x=http://localhost:2380,y=http://localhost:2380"]),
+        error_for(&[
+            "--name=x",
+            "--initial-cluster=x=http://localhost:2380,y=http://localhost:2380"
+        ]),
         "initial cluster x=http://localhost:2380,y=http://localhost:2380 has duplicate url"
     );
     let several = "--initial-cluster=default=http://localhost:2380,b=http://b:1";
-    let of = |arguments: &[&str]| initial_cluster(&settings(arguments));
-    assert_eq!(of(&[several]).expect("two members").members.len(), 2);
+    let cluster_for = |arguments: &[&str]| initial_cluster(&settings(arguments));
+    assert_eq!(
+        cluster_for(&[several]).expect("a cluster of two members is valid").members.len(),
+        2
+    );
     // A joining member has already registered its URLs, so they are checked only for duplicates.
-    let joins = "--initial-cluster-state=existing";
-    assert!(of(&[joins, "--initial-cluster=default=http://localhost:1,b=http://b:1"]).is_ok());
-    assert!(refused(&[joins, "--initial-cluster=b=http://b:1"]).starts_with("couldn't find"));
+    let existing = "--initial-cluster-state=existing";
     assert!(
-        refused(&[joins, "--initial-cluster=default=http://b:1,b=http://b:1"])
+        cluster_for(&[existing, "--initial-cluster=default=http://localhost:1,b=http://b:1"])
+            .is_ok()
+    );
+    assert!(error_for(&[existing, "--initial-cluster=b=http://b:1"]).starts_with("couldn't find"));
+    assert!(
+        error_for(&[existing, "--initial-cluster=default=http://b:1,b=http://b:1"])
             .ends_with("has duplicate url")
     );
     let same = settings(&["--initial-cluster=default=http://127.0.0.1:2380"]);
@@ -203,12 +214,12 @@ fn banner_shows_the_client_url_and_data_dir() {
         ))
     );
     let url = "http://127.0.0.1:23790";
-    let elsewhere = settings(&[
+    let custom = settings(&[
         &format!("--listen-client-urls={url}"),
         &format!("--advertise-client-urls={url}"),
         "--unsafe-no-fsync",
     ]);
-    let elsewhere = etched::banner::text(&elsewhere);
-    assert!(elsewhere.contains("etcdctl --endpoints=http://127.0.0.1:23790 put"));
-    assert!(elsewhere.contains("UNSAFE"));
+    let custom = etched::banner::text(&custom);
+    assert!(custom.contains("etcdctl --endpoints=http://127.0.0.1:23790 put"));
+    assert!(custom.contains("UNSAFE"));
 }

@@ -4,27 +4,27 @@ use std::process::Command;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_etched");
 
-fn printed(arguments: &[&str]) -> String {
+fn stdout_of(arguments: &[&str]) -> String {
     let output = Command::new(PROGRAM).args(arguments).output().expect("the binary runs");
     assert!(output.status.success(), "{arguments:?}");
-    String::from_utf8(output.stdout).expect("UTF-8")
+    String::from_utf8(output.stdout).expect("the text is valid UTF-8")
 }
 
 /// Returns bash's completions for the last of `words`.
-fn offered(words: &[&str]) -> String {
+fn completions(words: &[&str]) -> String {
     let program = "source /dev/stdin; COMP_WORDS=(\"$@\"); COMP_CWORD=$(($# - 1)); _etched; echo \"${COMPREPLY[*]}\"";
-    let script = printed(&["completion", "bash"]);
-    let directory = tempfile::tempdir().expect("a temporary folder");
+    let script = stdout_of(&["completion", "bash"]);
+    let directory = tempfile::tempdir().expect("a temporary directory is created");
     let file = directory.path().join("script");
-    std::fs::write(&file, script).expect("a script");
+    std::fs::write(&file, script).expect("the script is written");
     let output = Command::new("bash")
         .args(["--norc", "-c", program, "bash", "etched"])
         .args(words)
-        .stdin(std::fs::File::open(&file).expect("the script"))
+        .stdin(std::fs::File::open(&file).expect("the script opens"))
         .output()
         .expect("bash runs");
     assert!(output.stderr.is_empty(), "{}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).expect("UTF-8").trim().to_owned()
+    String::from_utf8(output.stdout).expect("the text is valid UTF-8").trim().to_owned()
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn bash_completes_flags_commands_and_values() {
         (&["gateway", "start", "--ret"], "--retry-delay"),
         (&["completion", "z"], "zsh"),
     ] {
-        assert_eq!(offered(words), expected, "{words:?}");
+        assert_eq!(completions(words), expected, "{words:?}");
     }
 }
 
@@ -56,7 +56,7 @@ fn completion_for_an_unknown_shell_is_a_usage_error() {
 
 #[test]
 fn man_command_prints_a_roff_page() {
-    let page = printed(&["man"]);
+    let page = stdout_of(&["man"]);
     assert!(page.starts_with(".TH ETCHED 1 "), "{page}");
     assert!(page.contains("\n.SH \"EXIT STATUS\"\n"));
 }

@@ -56,14 +56,18 @@ fn seeds(methods: &[&str]) -> Vec<Vec<u8>> {
         ("Watch/Watch", watch.encode_to_vec()),
     ];
     let call = |(name, body): &(&str, Vec<u8>)| {
-        let place = methods.iter().position(|path| path.ends_with(name)).expect("a method");
+        let index = methods
+            .iter()
+            .position(|path| path.ends_with(name))
+            .expect("the schema has this method");
         let [low, high] = (body.len() as u16).to_le_bytes();
-        [vec![place as u8, 0, low, high], body.clone()].concat()
+        [vec![index as u8, 0, low, high], body.clone()].concat()
     };
-    let alone = seeds.iter().map(call);
+    let single_calls = seeds.iter().map(call);
     // Also build sequences of calls, so that the later calls operate on data that the earlier calls wrote.
-    let together = seeds.iter().map(|seed| [call(&seeds[1]), call(seed), call(&seeds[2])].concat());
-    alone.chain(together).collect()
+    let sequences =
+        seeds.iter().map(|seed| [call(&seeds[1]), call(seed), call(&seeds[2])].concat());
+    single_calls.chain(sequences).collect()
 }
 
 /// Returns the next call of an input, and the rest.
@@ -85,12 +89,12 @@ fn fuzzed_calls_are_answered_by_a_member_that_goes_on() {
         let mut outcome = 0_u64;
         let mut rest = input;
         for _ in 0..CALLS_MAX {
-            let Some((method, is_framed, body, behind)) = split(rest) else { break };
-            rest = behind;
-            let place = usize::from(method) % methods.len();
+            let Some((method, is_framed, body, remainder)) = split(rest) else { break };
+            rest = remainder;
+            let index = usize::from(method) % methods.len();
             let framed = if is_framed { Bytes::copy_from_slice(body) } else { framed(body) };
-            let status = live.call(&format!("/{}", methods[place]), framed);
-            let last = shape(&[1 << place]) ^ status.map_or(u64::MAX, |code| code as u64);
+            let status = live.call(&format!("/{}", methods[index]), framed);
+            let last = shape(&[1 << index]) ^ status.map_or(u64::MAX, |code| code as u64);
             outcome = last ^ outcome.rotate_left(1);
         }
         outcome

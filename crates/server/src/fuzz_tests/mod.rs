@@ -35,15 +35,15 @@ fn transaction() -> pb::TxnRequest {
 }
 
 /// Returns the tag and the bytes of the request that etcd would apply for this entry, as re-encoded by prost.
-fn theirs_to_apply(theirs: &pb::InternalRaftRequest) -> Option<(u32, Vec<u8>)> {
-    let mut fields = Bytes::from(theirs.encode_to_vec());
+fn first_request_by_precedence(reference: &pb::InternalRaftRequest) -> Option<(u32, Vec<u8>)> {
+    let mut fields = Bytes::from(reference.encode_to_vec());
     let mut found = std::collections::BTreeMap::new();
     while !fields.is_empty() {
-        match decode_key(&mut fields).expect("prost wrote it") {
+        match decode_key(&mut fields).expect("prost's encoding is valid") {
             (tag, WireType::LengthDelimited) => {
                 found.insert(
                     tag,
-                    etched_proto::wire::take_body(&mut fields).expect("prost wrote it"),
+                    etched_proto::wire::take_body(&mut fields).expect("prost's encoding is valid"),
                 );
             }
             (_, _) => drop(decode_varint(&mut fields)),
@@ -74,44 +74,51 @@ fn fuzzed_entries_are_what_prost_decodes() {
         raft_request::encode_message(u64::MAX, RequestKind::AuthUserAdd, &user).to_vec(),
         raft_request::encode(1, RequestKind::ClusterVersionSet, b"\x0a\x053.7.0").to_vec(),
     ];
-    let message = Schema::get().find("etcdserverpb.InternalRaftRequest").expect("it is there");
+    let message = Schema::get()
+        .find("etcdserverpb.InternalRaftRequest")
+        .expect("the schema has this message");
     Target::new(DIRECTORY, "entries").seeds(seeds).memory(64 << 10, 400).run(|input| {
-        let usual = raft_request::decode(Bytes::copy_from_slice(input));
-        if usual.as_ref().is_ok_and(|ours| ours.unknown == Some(raft_request::V2_REQUEST)) {
+        let fast = raft_request::decode(Bytes::copy_from_slice(input));
+        if fast.as_ref().is_ok_and(|decoded| decoded.unknown == Some(raft_request::V2_REQUEST)) {
             // etcd does not produce this form, so there is nothing to compare.
             return 3;
         }
-        let careful = raft_request::decode_as_etcd(input);
-        if let (Ok(usual), Ok(careful)) = (&usual, &careful) {
-            assert_eq!(usual, careful);
+        let lenient = raft_request::decode_as_etcd(input);
+        if let (Ok(fast), Ok(lenient)) = (&fast, &lenient) {
+            assert_eq!(fast, lenient);
         }
-        let Ok(ours) = usual.or(careful) else {
-            let error = as_go::rewrite(message, input).expect_err("it is the only reason");
-            assert!(pb::InternalRaftRequest::decode(input).is_err(), "only prost takes it");
+        let Ok(decoded) = fast.or(lenient) else {
+            let error =
+                as_go::rewrite(message, input).expect_err("only malformed input fails to decode");
+            assert!(
+                pb::InternalRaftRequest::decode(input).is_err(),
+                "prost accepts an entry that the decoder rejects"
+            );
             return outcome(&error.to_string());
         };
         let Ok(read) = as_go::rewrite(message, input) else {
             // Requests that are not applied are not decoded.
-            assert!(ours.request.is_none(), "{ours:?}");
+            assert!(decoded.request.is_none(), "{decoded:?}");
             return 1;
         };
-        let Ok(theirs) = pb::InternalRaftRequest::decode(read) else { return 2 };
+        let Ok(reference) = pb::InternalRaftRequest::decode(read) else { return 2 };
         if let Ok(plain) = pb::InternalRaftRequest::decode(input) {
-            assert_eq!(plain, theirs);
+            assert_eq!(plain, reference);
         }
-        assert_eq!(ours.request.as_ref().map(Request::encoded), theirs_applied(&theirs));
-        let header = theirs.header.unwrap_or_default();
-        assert_eq!(ours.id, if header.id == 0 { theirs.id } else { header.id });
-        assert_eq!(ours.caller.username, header.username);
-        assert_eq!(ours.caller.revision, header.auth_revision);
-        let unknown = ours.unknown.unwrap_or_default() as usize;
-        shape(&[2, unknown, ours.request.map_or(0, |request| request.encoded().0 as usize)])
+        assert_eq!(decoded.request.as_ref().map(Request::encoded), applied_request(&reference));
+        let header = reference.header.unwrap_or_default();
+        assert_eq!(decoded.id, if header.id == 0 { reference.id } else { header.id });
+        assert_eq!(decoded.caller.username, header.username);
+        assert_eq!(decoded.caller.revision, header.auth_revision);
+        let unknown = decoded.unknown.unwrap_or_default() as usize;
+        shape(&[2, unknown, decoded.request.map_or(0, |request| request.encoded().0 as usize)])
     });
 }
 
-/// Like `theirs_to_apply`, but ignores requests that have no effect.
-fn theirs_applied(theirs: &pb::InternalRaftRequest) -> Option<(u32, Vec<u8>)> {
-    theirs_to_apply(theirs).filter(|(tag, _)| !raft_request::NO_OP_REQUESTS.contains(tag))
+/// Like `first_request_by_precedence`, but ignores requests that have no effect.
+fn applied_request(reference: &pb::InternalRaftRequest) -> Option<(u32, Vec<u8>)> {
+    first_request_by_precedence(reference)
+        .filter(|(tag, _)| !raft_request::NO_OP_REQUESTS.contains(tag))
 }
 
 /// The rows of a snapshot are received from a peer. The result must not depend on how the byte stream is split into
@@ -139,10 +146,10 @@ fn fuzzed_rows_of_a_snapshot_fill_a_store_or_are_refused() {
     let rows = rows.concat();
     let seeds = [[&rows[..], &crc32c::crc32c(&rows).to_le_bytes()].concat(), rows];
     let read = |input: &[u8], size: usize| {
-        let mut pieces = input.chunks(size).map(Bytes::copy_from_slice);
+        let mut chunks = input.chunks(size).map(Bytes::copy_from_slice);
         let mut latest = 0;
         let read = import::fill(None, Members::Kept, &mut None, &mut |_| (), |filling| {
-            let read = rows::read(&mut || Ok(pieces.next()), filling);
+            let read = rows::read(&mut || Ok(chunks.next()), filling);
             latest = filling.last_revision;
             read
         });
@@ -176,23 +183,24 @@ fn fuzzed_rows_of_the_cluster_are_read_or_refused() {
         row(3, "\x08\x07\x10\x01", ""),
     ];
     Target::new(DIRECTORY, "cluster-rows").seeds(seeds).run(|input| {
-        let Some(([which, length], rest)) = input.split_first_chunk::<2>() else { return 0 };
+        let Some(([table_index, length], rest)) = input.split_first_chunk::<2>() else { return 0 };
         let (key, value) = rest.split_at(rest.len().min(usize::from(*length)));
         let key = Bytes::copy_from_slice(key);
         let value = Bytes::copy_from_slice(value);
-        let here = TABLES[usize::from(which % 4)];
+        let target_table = TABLES[usize::from(table_index % 4)];
         let rows = |table| {
-            let mine = (table == here).then(|| (key.clone(), value.clone()));
-            Ok::<_, BadRow>(mine.into_iter().collect())
+            let row_in_table = (table == target_table).then(|| (key.clone(), value.clone()));
+            Ok::<_, BadRow>(row_in_table.into_iter().collect())
         };
         match Cluster::restore(rows) {
             Ok(cluster) => {
                 for member in cluster.members.values() {
                     let (_, _, json) = member.row();
-                    let again = serde_json::from_slice(&json.expect("a row with a value"));
-                    assert_eq!(again.ok().as_ref(), Some(member));
+                    let reparsed =
+                        serde_json::from_slice(&json.expect("a member's row has a value"));
+                    assert_eq!(reparsed.ok().as_ref(), Some(member));
                 }
-                shape(&[1, usize::from(which % 4), cluster.version.len()])
+                shape(&[1, usize::from(table_index % 4), cluster.version.len()])
             }
             Err(error) => outcome(&error.to_string()),
         }
@@ -200,9 +208,9 @@ fn fuzzed_rows_of_the_cluster_are_read_or_refused() {
 }
 
 /// A request body that is delivered in chunks.
-struct Pieces(VecDeque<Bytes>);
+struct Chunks(VecDeque<Bytes>);
 
-impl ChunkSource for Pieces {
+impl ChunkSource for Chunks {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
@@ -217,8 +225,8 @@ type Read = (Vec<Bytes>, Option<(Code, String)>);
 fn read(body: &[u8], length: usize, encoding: Encoding) -> Read {
     /// Maximum message size in bytes.
     const LIMIT: usize = 2000;
-    let pieces = body.chunks(length.max(1)).map(Bytes::copy_from_slice).collect();
-    let body = GrpcRequestBody::Gateway(Box::pin(Pieces(pieces)));
+    let chunks = body.chunks(length.max(1)).map(Bytes::copy_from_slice).collect();
+    let body = GrpcRequestBody::Gateway(Box::pin(Chunks(chunks)));
     let mut reader = MessageReader::new(body, encoding, LIMIT);
     let mut messages = Vec::new();
     loop {
@@ -232,7 +240,7 @@ fn read(body: &[u8], length: usize, encoding: Encoding) -> Read {
             Poll::Ready(Err(status)) => {
                 return (messages, Some((status.code(), status.message().to_owned())));
             }
-            Poll::Pending => panic!("all pieces are there"),
+            Poll::Pending => panic!("all chunks are ready"),
         }
     }
 }
@@ -241,20 +249,21 @@ fn read(body: &[u8], length: usize, encoding: Encoding) -> Read {
 #[test]
 fn fuzzed_bodies_are_the_same_messages_in_whatever_pieces() {
     let plain = grpc::frame(&transaction()).into_bytes();
-    let packed = grpc::frame(&transaction()).gzip().expect("in memory").into_bytes();
+    let compressed =
+        grpc::frame(&transaction()).gzip().expect("compression in memory succeeds").into_bytes();
     let seeds = [
         [&[2][..], &plain, &plain].concat(),
-        [&[7][..], &packed, &plain].concat(),
+        [&[7][..], &compressed, &plain].concat(),
         [&[4][..], &plain[..plain.len() - 2]].concat(),
     ];
     // The memory allowance covers zlib's internal tables.
     Target::new(DIRECTORY, "bodies").seeds(seeds).memory(512 << 10, 64).run(|input| {
-        let Some((how, body)) = input.split_first() else { return 0 };
-        let encoding = if how & 1 == 1 { Encoding::Gzip } else { Encoding::Identity };
-        let whole = read(body, body.len(), encoding);
-        assert_eq!(whole, read(body, usize::from(how >> 1), encoding));
-        match whole.1 {
-            None => shape(&[whole.0.len(), usize::from(how & 1)]),
+        let Some((options, body)) = input.split_first() else { return 0 };
+        let encoding = if options & 1 == 1 { Encoding::Gzip } else { Encoding::Identity };
+        let unsplit = read(body, body.len(), encoding);
+        assert_eq!(unsplit, read(body, usize::from(options >> 1), encoding));
+        match unsplit.1 {
+            None => shape(&[unsplit.0.len(), usize::from(options & 1)]),
             Some((code, text)) => outcome(&text) ^ code as u64,
         }
     });
@@ -273,9 +282,9 @@ fn fuzzed_heads_are_judged() {
     Target::new(DIRECTORY, "heads").seeds(seeds).dictionary(&words).bytes_max(512).run(|input| {
         let mut request = http::Request::post("http://localhost/etcdserverpb.KV/Range");
         for line in input.split(|byte| *byte == b'\n') {
-            let Some(at) = line.iter().position(|byte| *byte == b':') else { continue };
-            let name = &line[..at];
-            let value = line[at + 1..].trim_ascii();
+            let Some(colon) = line.iter().position(|byte| *byte == b':') else { continue };
+            let name = &line[..colon];
+            let value = line[colon + 1..].trim_ascii();
             let name = http::HeaderName::from_bytes(name);
             let value = http::HeaderValue::from_bytes(value);
             if let (Ok(name), Ok(value)) = (name, value) {

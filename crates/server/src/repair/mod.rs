@@ -19,7 +19,7 @@ use tokio::task::LocalSet;
 use crate::listen::Ports;
 use crate::tls_settings::TlsSettings;
 
-/// Blocks until the member may start. `gives_up` is called to decide whether to stop waiting for peers.
+/// Blocks until the member may start. `should_stop` is called to decide whether to stop waiting for peers.
 ///
 /// # Errors
 /// Returns the errors of [`Start::prepare`].
@@ -28,30 +28,28 @@ pub(crate) fn prepare(
     config: &Config,
     disk: &PinnedDisk,
     ports: &Ports,
-    gives_up: &dyn Fn() -> bool,
+    should_stop: &dyn Fn() -> bool,
 ) -> Result<StartContext, StartError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime
         .map_err(|source| StartError::Io { action: "start a runtime".to_owned(), source })?;
     let prepared = {
-        let _inside = runtime.enter();
+        let _runtime_guard = runtime.enter();
         let tls = ports.tls(config)?;
-        let process = ServerStandbyHost {
+        let host = ServerStandbyHost {
             config,
             disk,
             ports,
-            should_stop: gives_up,
+            should_stop,
             client: PeerClient::new(tls.peer_dialer(config)?),
             tls,
             is_listening: Cell::new(false),
         };
         let prepared = match start.only_checks_first_start() {
-            true => {
-                check_first_start(&runtime, config, &process.tls, ports, start.prepare(&process))
-            }
-            false => LocalSet::new().block_on(&runtime, start.prepare(&process)),
+            true => check_first_start(&runtime, config, &host.tls, ports, start.prepare(&host)),
+            false => LocalSet::new().block_on(&runtime, start.prepare(&host)),
         };
-        if process.is_listening.get() {
+        if host.is_listening.get() {
             ports.release();
         }
         prepared
@@ -95,13 +93,13 @@ impl StandbyHost for ServerStandbyHost<'_> {
         &self.client
     }
 
-    fn listen(&self, pages: Arc<StandbyEndpoints>) -> Result<(), StartError> {
+    fn listen(&self, endpoints: Arc<StandbyEndpoints>) -> Result<(), StartError> {
         // A later repair is meant for the files that are there now.
         self.config.paths().pin_all(self.disk);
         // Clients are refused from now on.
         self.ports.release();
         self.is_listening.set(true);
-        standby::listen(self.config, &self.tls, self.ports, &pages)
+        standby::listen(self.config, &self.tls, self.ports, &endpoints)
     }
 
     fn should_stop(&self) -> bool {
@@ -116,7 +114,7 @@ impl StandbyHost for ServerStandbyHost<'_> {
     }
 
     async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        let done = tokio::task::spawn_blocking(work).await;
-        done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+        let result = tokio::task::spawn_blocking(work).await;
+        result.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
     }
 }

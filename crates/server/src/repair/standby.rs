@@ -33,13 +33,13 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Listens for as long as the current `LocalSet` runs.
 pub(super) fn listen(
     config: &Config,
-    sides: &TlsSettings,
+    tls: &TlsSettings,
     ports: &Ports,
-    pages: &Arc<StandbyEndpoints>,
+    routes: &Arc<StandbyEndpoints>,
 ) -> Result<(), StartError> {
     let config = Config { client: Vec::new(), client_http: Vec::new(), ..config.clone() };
-    for listener in bind(&config, sides, ports)? {
-        accept(listener, Some(Arc::clone(pages)));
+    for listener in bind(&config, tls, ports)? {
+        accept(listener, Some(Arc::clone(routes)));
     }
     Ok(())
 }
@@ -48,10 +48,10 @@ pub(super) fn listen(
 /// the backlog.
 pub(super) fn listen_unavailable(
     config: &Config,
-    sides: &TlsSettings,
+    tls: &TlsSettings,
     ports: &Ports,
 ) -> Result<(), StartError> {
-    for listener in bind(config, sides, ports)? {
+    for listener in bind(config, tls, ports)? {
         if listener.endpoint.service == Service::Http(PortKind::Peer) {
             accept(listener, None);
         }
@@ -59,41 +59,41 @@ pub(super) fn listen_unavailable(
     Ok(())
 }
 
-fn bind(config: &Config, sides: &TlsSettings, ports: &Ports) -> Result<Vec<Listener>, StartError> {
+fn bind(config: &Config, tls: &TlsSettings, ports: &Ports) -> Result<Vec<Listener>, StartError> {
     let limits = ConnectionLimits::from_fd_limit(etched_net::descriptors::open_files_limit());
-    listen::bind_all(config, sides, &limits, ports)
+    listen::bind_all(config, tls, &limits, ports)
 }
 
-fn accept(listener: Listener, pages: Option<Arc<StandbyEndpoints>>) {
-    let hand_over = move |endpoint, stream, permit| {
+fn accept(listener: Listener, routes: Option<Arc<StandbyEndpoints>>) {
+    let dispatch = move |endpoint, stream, permit| {
         let serving =
-            tokio::time::timeout(CONNECTION_TIMEOUT, serve(endpoint, stream, pages.clone()));
+            tokio::time::timeout(CONNECTION_TIMEOUT, serve(endpoint, stream, routes.clone()));
         spawn_local(async move { (serving.await, permit) });
     };
     spawn_local(async move {
         let (_stop_sender, stop) = watch::channel(false);
-        listen::accept(listener, stop, hand_over).await
+        listen::accept(listener, stop, dispatch).await
     });
 }
 
 async fn serve(
     endpoint: Arc<ListenEndpoint>,
     stream: AcceptedStream,
-    pages: Option<Arc<StandbyEndpoints>>,
+    routes: Option<Arc<StandbyEndpoints>>,
 ) -> Option<()> {
-    let pages = pages.as_deref();
+    let routes = routes.as_deref();
     match stream {
         AcceptedStream::Unix(stream) => {
-            serve_http(UnixStream::from_std(stream).ok()?, &endpoint, pages).await
+            serve_http(UnixStream::from_std(stream).ok()?, &endpoint, routes).await
         }
         AcceptedStream::Tcp(stream) => {
             let stream = TcpStream::from_std(stream).ok()?;
             let remote = stream.peer_addr().ok().map(etched_net::tcp::canonical);
             match &endpoint.tls {
                 Some(tls) if !endpoint.plain || tls.starts_with_tls(&stream).await.ok()?? => {
-                    serve_http(tls.accept(stream, remote).await?.stream, &endpoint, pages).await
+                    serve_http(tls.accept(stream, remote).await?.stream, &endpoint, routes).await
                 }
-                _ => serve_http(stream, &endpoint, pages).await,
+                _ => serve_http(stream, &endpoint, routes).await,
             }
         }
     }
@@ -102,23 +102,23 @@ async fn serve(
 async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     endpoint: &ListenEndpoint,
-    pages: Option<&StandbyEndpoints>,
+    routes: Option<&StandbyEndpoints>,
 ) -> Option<()> {
     let is_peer = endpoint.service == Service::Http(PortKind::Peer);
     let service = service_fn(|request| {
         if is_peer
-            && let Some(pages) = pages
+            && let Some(routes) = routes
             && let Some(Ok(urls)) = request.headers().get("x-peerurls").map(|urls| urls.to_str())
         {
-            pages.callers.add(urls);
+            routes.callers.add(urls);
         }
-        let (status, text) = match (request.uri().path(), pages) {
+        let (status, text) = match (request.uri().path(), routes) {
             (_, None) => (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", Phase::Starting)),
-            (STATUS, Some(pages)) if is_peer => (StatusCode::OK, pages.status()),
-            ("/metrics", Some(pages)) if !is_peer => (StatusCode::OK, pages.metrics()),
+            (STATUS, Some(routes)) if is_peer => (StatusCode::OK, routes.status()),
+            ("/metrics", Some(routes)) if !is_peer => (StatusCode::OK, routes.metrics()),
             // Report the member as live, because a restart would only begin the repair again.
             ("/livez", _) if !is_peer => (StatusCode::OK, "ok\n".to_owned()),
-            (_, Some(pages)) => (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", pages.phase())),
+            (_, Some(routes)) => (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", routes.phase())),
         };
         let response =
             Response::builder().status(status).header("content-type", "text/plain; charset=utf-8");

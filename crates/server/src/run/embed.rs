@@ -48,7 +48,7 @@ pub(crate) fn start_with(config: Config, extras: ExtraConfig) -> Result<Handle, 
     let (ended, end) = watch::channel(None);
     // Only the first message is read.
     let (started, first_start) = mpsc::channel();
-    let refused = started.clone();
+    let start_errors = started.clone();
     let process = Process::new(config, extras, stopped, move |progress| match progress {
         Progress::Restarting => {}
         Progress::Started(running) => drop(started.send(Ok(running.addresses().to_vec()))),
@@ -58,13 +58,13 @@ pub(crate) fn start_with(config: Config, extras: ExtraConfig) -> Result<Handle, 
     // Limit the wait for peers, because the caller does not yet have a `Handle` with which to cancel the wait.
     process.deadline.set(Some(Instant::now() + FIRST_START_TIMEOUT));
     let config = process.config.clone();
-    let live = move || {
+    let run_member = move || {
         ended.send_replace(match process.run() {
             Exit::Stopped => None,
             Exit::Removed => Some(Ok(())),
             Exit::NotStarted(error) => {
                 let failure = MemberError(error.to_string());
-                drop(refused.send(Err(error)));
+                drop(start_errors.send(Err(error)));
                 Some(Err(failure))
             }
             Exit::Failed(running, failure) => {
@@ -73,7 +73,7 @@ pub(crate) fn start_with(config: Config, extras: ExtraConfig) -> Result<Handle, 
             }
         });
     };
-    let thread = Some(run::spawn("member", live));
+    let thread = Some(run::spawn("member", run_member));
     let addresses = first_start.recv().unwrap_or_else(|_| {
         Err(io("start the member", std::io::Error::other("its thread ended")))
     })?;
@@ -83,7 +83,7 @@ pub(crate) fn start_with(config: Config, extras: ExtraConfig) -> Result<Handle, 
 
 /// Returns the URL at which a local client can reach `listen`.
 fn url(listen: &Listen) -> String {
-    let (place, scheme) = match &listen.place {
+    let (location, scheme) = match &listen.place {
         ListenAddress::Unix(path) => (path.display().to_string(), "unix"),
         ListenAddress::Tcp(address) => {
             let wildcards = ["0.0.0.0:", "[::]:", ":"];
@@ -91,7 +91,7 @@ fn url(listen: &Listen) -> String {
             (port.map_or_else(|| address.clone(), |port| format!("127.0.0.1:{port}")), "http")
         }
     };
-    format!("{scheme}{}://{place}", if listen.secure { "s" } else { "" })
+    format!("{scheme}{}://{location}", if listen.secure { "s" } else { "" })
 }
 
 impl Handle {

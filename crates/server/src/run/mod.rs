@@ -115,15 +115,15 @@ pub(crate) fn run_with(config: Config, extras: ExtraConfig) -> Result<(), String
     let signals = runtime.block_on(async { Signals::new() });
     let mut signals = signals.map_err(|error| format!("cannot listen for signals: {error}"))?;
     let (stop, stopped) = watch::channel(false);
-    let (starts, mut is_starting) = watch::channel(true);
+    let (starting_sender, mut is_starting) = watch::channel(true);
     let process = Process::new(config, extras, stopped, move |progress| match progress {
         Progress::Ready => systemd::ready(),
-        progress => _ = starts.send_replace(matches!(progress, Progress::Restarting)),
+        progress => _ = starting_sender.send_replace(matches!(progress, Progress::Restarting)),
     });
     let mut process = process.map_err(|error| error.to_string())?;
     process.enable_reexec();
     let config = process.config.clone();
-    let live = move || process.run();
+    let run_member = move || process.run();
     let mut stopped_by = None;
     let interrupt = async {
         let signal = *stopped_by.insert(signals.next().await);
@@ -139,7 +139,7 @@ pub(crate) fn run_with(config: Config, extras: ExtraConfig) -> Result<(), String
     };
     let files = RepairFiles::new(RealDisk, &config);
     let advice = |damage| standby::advice(&config, &files, &damage);
-    match runtime.block_on(run_until_signal(live, interrupt))? {
+    match runtime.block_on(run_until_signal(run_member, interrupt))? {
         Err(signal) => reraise_signal(signal, exit_by_signal),
         Ok(Exit::Stopped) => {
             tracing::info!("closed etcd server");
@@ -173,14 +173,14 @@ async fn run_until_signal<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
     signal: impl Future<Output = i32>,
 ) -> Result<Result<T, i32>, String> {
-    let (done, worked) = tokio::sync::oneshot::channel();
+    let (done, result) = tokio::sync::oneshot::channel();
     let work = move || {
         // The receiver may be gone.
         let _ = done.send(work());
     };
     spawn("member", work);
     tokio::select! {
-        worked = worked => worked.map(Ok).map_err(|_| "the server's threads ended".to_owned()),
+        result = result => result.map(Ok).map_err(|_| "the server's threads ended".to_owned()),
         signal = signal => Ok(Err(signal)),
     }
 }
@@ -197,7 +197,7 @@ fn reraise_signal(signal: i32, exit_by_signal: bool) -> Result<(), String> {
 /// the member serves clients.
 async fn until_stopping(lifecycle: &Lifecycle, stop: impl Future<Output = ()>, ready: impl Fn()) {
     let is_stopping = |phase: Phase| phase.stop_reason().is_some();
-    let by_itself = async {
+    let self_stop = async {
         if !is_stopping(
             lifecycle.wait_for(|phase| phase.is_published() || is_stopping(phase)).await,
         ) {
@@ -209,7 +209,7 @@ async fn until_stopping(lifecycle: &Lifecycle, stop: impl Future<Output = ()>, r
         () = stop => {
             lifecycle.advance(Transition::Stop(StopReason::Requested));
         }
-        phase = by_itself => if phase.stop_reason() == Some(StopReason::Removed) {
+        phase = self_stop => if phase.stop_reason() == Some(StopReason::Removed) {
             // The client that removed the member should still get its response.
             tokio::time::sleep(REMOVED_DELAY).await;
         },
@@ -275,7 +275,7 @@ pub(crate) fn start_on<D: Disk>(
         Some(Handover { network, .. }) => network.limits.clone(),
         None => ConnectionLimits::from_fd_limit(etched_net::descriptors::open_files_limit()),
     };
-    let first = runtime().map_err(io("start a runtime"))?;
+    let network_runtime = runtime().map_err(io("start a runtime"))?;
     let tls = ports.tls(&config)?;
     let dialer = tls.peer_dialer(&config)?;
     let peer_client = PeerClient::new(GrpcDialer(dialer.clone()))
@@ -284,15 +284,16 @@ pub(crate) fn start_on<D: Disk>(
     let StartContext { joined, survey } = context;
     if !has_log && joined.is_none() && config.initial_cluster_state == ClusterState::New {
         let check = refuse_running_cluster(&config, &peer_client);
-        let asked = crate::repair::check_first_start(&first, &config, &tls, ports, check);
-        asked.map_err(|refusal| misplaced_data(&config, &disk).unwrap_or(refusal))?;
+        let checked =
+            crate::repair::check_first_start(&network_runtime, &config, &tls, ports, check);
+        checked.map_err(|refusal| misplaced_data(&config, &disk).unwrap_or(refusal))?;
     }
     if !has_log && joined.is_none() {
         join_cluster::refuse_without_peers(&config)
             .map_err(|refusal| misplaced_data(&config, &disk).unwrap_or(refusal))?;
     }
     let bound = {
-        let _inside = first.enter();
+        let _runtime_guard = network_runtime.enter();
         listen::bind_all(&config, &tls, &connection_limits, ports)?
     };
     let threads = match handover {
@@ -311,7 +312,9 @@ pub(crate) fn start_on<D: Disk>(
     let initial_cluster = match initialized {
         true => InitialCluster::for_restart(&config),
         false if joined.is_some() => joined,
-        false => Some(first.block_on(join_cluster::choose_cluster(&config, &peer_client))?),
+        false => {
+            Some(network_runtime.block_on(join_cluster::choose_cluster(&config, &peer_client))?)
+        }
     };
     if initialized && config.discovery.is_some() {
         tracing::warn!(
@@ -322,7 +325,7 @@ pub(crate) fn start_on<D: Disk>(
     let tracer = spans.as_ref().map(SpanSender::tracer);
     let peers = runtime().map_err(io("start a runtime"))?;
     // Create one mailbox for each network thread, plus one for the dedicated thread that handles peer traffic.
-    let process = bootstrap::Environment {
+    let environment = bootstrap::Environment {
         links: NetworkSetup::Sockets(dialer, peers.handle().clone()),
         audit,
         tracer,
@@ -331,22 +334,29 @@ pub(crate) fn start_on<D: Disk>(
         watches: handover.as_ref().map(|handover| handover.state.watches()),
         ..bootstrap::Environment::new(peer_client, threads + 1)
     };
-    let mut booted =
-        bootstrap::boot(config, initial_cluster.as_ref(), process, disk.clone(), storage, tokens)?;
+    let mut booted = bootstrap::boot(
+        config,
+        initial_cluster.as_ref(),
+        environment,
+        disk.clone(),
+        storage,
+        tokens,
+    )?;
     // The WAL is locked now.
     drop(etcd_lock);
     let member = Arc::clone(&booted.state);
-    first.block_on(standby::check_opened(&booted, &survey, initialized))?;
+    network_runtime.block_on(standby::check_opened(&booted, &survey, initialized))?;
     let remotes = initial_cluster.map(|cluster| cluster.remotes).unwrap_or_default();
     etched_member::peers::connect(&member.cluster, &member.peers, member.member_id, &remotes);
-    let flusher = booted.flusher.take().expect("taken once");
+    let flusher = booted.flusher.take().expect("the flusher is taken only once");
     let flusher = spawn_critical("flusher", &member, move |_| flusher.run());
     if let Err(failure) = booted.raft_thread.start() {
         return Err(process::after_failed_replay(booted, flusher, failure));
     }
     let addresses = bound.iter().map(address).collect();
-    let is_peers = |bound: &Listener| bound.endpoint.service == Service::Http(PortKind::Peer);
-    let (for_peers, bound) = bound.into_iter().partition(is_peers);
+    let is_peer_listener =
+        |bound: &Listener| bound.endpoint.service == Service::Http(PortKind::Peer);
+    let (peer_listeners, bound) = bound.into_iter().partition(is_peer_listener);
     let network = match handover.take() {
         // Its listeners already serve the same sockets as `bound`.
         Some(Handover { network, state }) => {
@@ -355,7 +365,7 @@ pub(crate) fn start_on<D: Disk>(
         }
         None => {
             let frontend = Frontend::new(Arc::clone(&member), move || tls.expiries());
-            Network::spawn(frontend, first, bound, connection_limits, threads)
+            Network::spawn(frontend, network_runtime, bound, connection_limits, threads)
         }
     };
     join_cluster::warn_if_peer_urls_differ(&member);
@@ -365,7 +375,7 @@ pub(crate) fn start_on<D: Disk>(
         spawn_critical("watch-catch-up", &member, |member| catch_up::run(catch_up, member));
     let raft_thread = spawn_critical("raft", &member, move |_| raft_thread.run());
     let (stop_peers, peers_stopped) = watch::channel(false);
-    let peers = spawn_peers(&network.frontend, peers, for_peers, threads, peers_stopped);
+    let peers = spawn_peers(&network.frontend, peers, peer_listeners, threads, peers_stopped);
     network.start_tasks(disk, initialized);
     let threads = Threads { peers, stop_peers, catch_up, flusher, raft_thread, spans };
     Ok(RunningMember { state: member, network, threads, addresses })
@@ -505,7 +515,7 @@ mod tests {
 
     #[test]
     fn signal_interrupts_a_hanging_start() {
-        let runtime = runtime().expect("a runtime");
+        let runtime = runtime().expect("the runtime starts");
         let (release, wait) = std::sync::mpsc::channel::<()>();
         let signal = signal_hook::consts::SIGTERM;
         let endless = move || wait.recv();
@@ -520,11 +530,11 @@ mod tests {
     /// blocked, the thread could not respond to the removal request.
     #[test]
     fn repeated_stop_as_removed_does_not_block() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a temporary directory is created");
         let (member, client) = crate::stop_tests::with_a_slow_client(&directory);
         drop(client);
         member.state.lifecycle.stop_as_removed();
-        runtime().expect("a runtime").block_on(async {
+        runtime().expect("the runtime starts").block_on(async {
             let mut end = std::pin::pin!(until_stopping(
                 &member.state.lifecycle,
                 std::future::pending(),
@@ -540,7 +550,7 @@ mod tests {
 
     #[test]
     fn panic_in_a_critical_thread_fails_the_member() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a temporary directory is created");
         let (member, _) = crate::stop_tests::with_a_slow_client(&directory);
         join(spawn_critical::<String>("raft", &member.state, |_| panic!("a broken invariant")));
         let failure =

@@ -16,7 +16,7 @@ use tokio::runtime::{Handle, RuntimeMetrics};
 use tokio::sync::{mpsc, watch};
 
 /// A thread counts as busy if it worked for this fraction of the last sampling interval.
-const BUSY_PART: f64 = 0.5;
+const BUSY_FRACTION: f64 = 0.5;
 /// At most one thread is used per `LIMIT_PER_THREAD` bytes of the memory limit, and per `DESCRIPTORS_PER_THREAD`
 /// descriptors of the limit on open files.
 const LIMIT_PER_THREAD: usize = 64 << 20;
@@ -41,7 +41,7 @@ pub(super) type ConnectionGuard = Arc<()>;
 /// A network thread that serves connections of type `C`.
 pub(super) struct NetworkThread<C> {
     /// Passes a connection to the thread without blocking.
-    hand_over: Box<dyn Fn(C, ConnectionGuard)>,
+    dispatch: Box<dyn Fn(C, ConnectionGuard)>,
     connections: ConnectionGuard,
     metrics: RuntimeMetrics,
     /// The time of the last sample, and the thread's total busy time at that point.
@@ -50,11 +50,11 @@ pub(super) struct NetworkThread<C> {
 }
 
 impl<C> NetworkThread<C> {
-    pub(super) fn new(runtime: &Handle, hand_over: impl Fn(C, ConnectionGuard) + 'static) -> Self {
+    pub(super) fn new(runtime: &Handle, dispatch: impl Fn(C, ConnectionGuard) + 'static) -> Self {
         let metrics = runtime.metrics();
         let sample = (Instant::now(), metrics.worker_total_busy_duration(0));
         Self {
-            hand_over: Box::new(hand_over),
+            dispatch: Box::new(dispatch),
             connections: Arc::default(),
             metrics,
             sample,
@@ -64,9 +64,11 @@ impl<C> NetworkThread<C> {
 
     fn take_sample(&mut self) {
         let now = Instant::now();
-        let worked = self.metrics.worker_total_busy_duration(0);
-        let (then, before) = std::mem::replace(&mut self.sample, (now, worked));
-        self.is_busy = worked.saturating_sub(before) > (now - then).mul_f64(BUSY_PART);
+        let busy_time = self.metrics.worker_total_busy_duration(0);
+        let (sampled_at, previous_busy_time) =
+            std::mem::replace(&mut self.sample, (now, busy_time));
+        self.is_busy = busy_time.saturating_sub(previous_busy_time)
+            > (now - sampled_at).mul_f64(BUSY_FRACTION);
     }
 
     fn load(&self) -> Load {
@@ -100,13 +102,13 @@ pub(super) async fn distribute<C>(
 ) -> Vec<JoinHandle<()>> {
     let mut threads = vec![first];
     let mut started = Vec::new();
-    let mut round = frontend.latest().member.lifecycle.job_ticker().next_tick();
+    let mut next_sample = frontend.latest().member.lifecycle.job_ticker().next_tick();
     loop {
         let connection = tokio::select! {
             Some(connection) = accepted.recv() => connection,
-            () = tokio::time::sleep_until(round), if threads_max > 1 => {
+            () = tokio::time::sleep_until(next_sample), if threads_max > 1 => {
                 threads.iter_mut().for_each(NetworkThread::take_sample);
-                round = frontend.latest().member.lifecycle.job_ticker().next_tick();
+                next_sample = frontend.latest().member.lifecycle.job_ticker().next_tick();
                 continue;
             }
             _ = stopped.wait_for(|stop| *stop) => return started,
@@ -125,7 +127,7 @@ pub(super) async fn distribute<C>(
                 }
             }
         }
-        (threads[number].hand_over)(connection, Arc::clone(&threads[number].connections));
+        (threads[number].dispatch)(connection, Arc::clone(&threads[number].connections));
     }
 }
 

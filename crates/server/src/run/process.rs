@@ -83,7 +83,7 @@ impl<F: Fn(Progress<'_>)> Process<F> {
         let ports = Ports::default();
         let deadline = Cell::new(None);
         let config = {
-            let _inside = runtime.enter();
+            let _runtime_guard = runtime.enter();
             chosen_ports::assign_ports(config, &ports)
         };
         let disk = PinnedDisk::default();
@@ -123,7 +123,7 @@ impl<F: Fn(Progress<'_>)> Process<F> {
 
     /// Runs a step of a start, unless the data was displaced. A displacement during the step is also the real cause of
     /// its error, which could otherwise be mistaken for damage.
-    fn on_own_data<T>(
+    fn with_data_dir_check<T>(
         &self,
         step: impl FnOnce() -> Result<T, StartError>,
     ) -> Result<T, StartError> {
@@ -152,9 +152,12 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
         start: &mut Start<'_, PinnedDisk>,
         config: &Config,
     ) -> Result<StartContext, StartError> {
-        let is_late = || self.deadline.get().is_some_and(|at| at < Instant::now());
-        let gives_up = || self.is_cancelled() || is_late() || self.disk.0.check().is_err();
-        self.on_own_data(|| repair::prepare(start, config, &self.disk, &self.ports, &gives_up))
+        let is_past_deadline = || self.deadline.get().is_some_and(|at| at < Instant::now());
+        let should_stop =
+            || self.is_cancelled() || is_past_deadline() || self.disk.0.check().is_err();
+        self.with_data_dir_check(|| {
+            repair::prepare(start, config, &self.disk, &self.ports, &should_stop)
+        })
     }
 
     async fn open(
@@ -165,7 +168,7 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
     ) -> Result<RunningMember, StartError> {
         let extras = self.extras.clone();
         let mut handover = self.handover.take();
-        let started = self.on_own_data(|| {
+        let started = self.with_data_dir_check(|| {
             start_on(
                 config.clone(),
                 self.disk.clone(),
@@ -252,7 +255,7 @@ async fn drop_when_unused(replaced: Option<Arc<MemberState>>) {
 
 /// Aborts all responses immediately. Then joins the threads, so that no thread accesses the files during the repair.
 fn abort(running: RunningMember, ports: &Ports) {
-    let has_led = running.state.raft.is_leader();
+    let was_leader = running.state.raft.is_leader();
     ports.release();
     running.abandon();
     let RunningMember { state: member, network, threads, .. } = running;
@@ -260,7 +263,7 @@ fn abort(running: RunningMember, ports: &Ports) {
     network.close();
     [peers, catch_up, flusher, raft_thread].into_iter().for_each(join);
     member.lifecycle.join_threads();
-    if has_led {
+    if was_leader {
         std::thread::sleep(FAILOVER_DELAY);
     }
 }
@@ -292,9 +295,11 @@ pub(super) fn after_failed_replay<D: Disk>(
 ///
 /// Release builds abort on panic. Without this hook, the operator would see only a source location in a library.
 pub fn report_damage_on_panic() {
-    let default = std::panic::take_hook();
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        let Some(reason) = etched_storage::describe_panic(panic) else { return default(panic) };
+        let Some(reason) = etched_storage::describe_panic(panic) else {
+            return default_hook(panic);
+        };
         let damage = Damage { kind: DamageKind::Store, reason };
         let line = REEXEC_CONFIG.get().map_or_else(
             || damage.reason.clone(),

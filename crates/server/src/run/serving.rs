@@ -50,7 +50,7 @@ pub(super) fn address(bound: &Listener) -> String {
     }
 }
 
-fn log_serving(member: &MemberState, served: &[(String, Arc<ListenEndpoint>)]) {
+fn log_serving(member: &MemberState, endpoints: &[(String, Arc<ListenEndpoint>)]) {
     tracing::info!(
         "local-member-id" = %format!("{:x}", member.member_id),
         "cluster-id" = %format!("{:x}", member.cluster_id),
@@ -58,7 +58,7 @@ fn log_serving(member: &MemberState, served: &[(String, Arc<ListenEndpoint>)]) {
     );
     root_user::report(member);
     tracing::info!("ready to serve client requests");
-    for (address, endpoint) in served {
+    for (address, endpoint) in endpoints {
         let traffic = match endpoint.service {
             Service::GrpcAndHttp => "grpc+http",
             Service::Grpc => "grpc",
@@ -140,11 +140,15 @@ impl Network {
         limits: ConnectionLimits,
         threads: usize,
     ) -> Self {
-        let endpoints = bound.iter().map(|it| (address(it), Arc::clone(&it.endpoint))).collect();
+        let endpoints = bound
+            .iter()
+            .map(|listener| (address(listener), Arc::clone(&listener.endpoint)))
+            .collect();
         let (stop, stopped) = watch::channel(false);
         let (commands, received) = mpsc::unbounded_channel();
-        let served = Arc::clone(&frontend);
-        let work = move || run_first_thread(served, runtime, bound, threads, received, stopped);
+        let thread_frontend = Arc::clone(&frontend);
+        let work =
+            move || run_first_thread(thread_frontend, runtime, bound, threads, received, stopped);
         Self {
             frontend,
             limits,
@@ -213,7 +217,7 @@ fn run_first_thread(
     let (first, receiver) = connection_queue(&runtime);
     let serving = serve_connections(Arc::clone(&frontend), receiver, stopped.clone());
     let distributing = local.spawn_local(async move {
-        let start = |number| spawn_further_network(&frontend, &reads, number, &stopped);
+        let start = |number| spawn_network_thread(&frontend, &reads, number, &stopped);
         network_threads::distribute(&frontend, first, threads, start, accepted, stopped.clone())
             .await
     });
@@ -237,7 +241,7 @@ async fn run_commands(mut commands: mpsc::UnboundedReceiver<Command>) {
     }
 }
 
-fn spawn_further_network(
+fn spawn_network_thread(
     frontend: &Arc<Frontend>,
     reads: &ReadPool,
     number: usize,
@@ -272,9 +276,9 @@ fn connection_queue(
 ) -> (NetworkThread<AcceptedConnection>, mpsc::UnboundedReceiver<CountedConnection>) {
     let (sender, receiver) = mpsc::unbounded_channel();
     // The thread may have ended, because the server is stopping.
-    let hand_over =
+    let dispatch =
         move |(endpoint, stream, slot), guard| drop(sender.send((endpoint, stream, (slot, guard))));
-    (NetworkThread::new(runtime.handle(), hand_over), receiver)
+    (NetworkThread::new(runtime.handle(), dispatch), receiver)
 }
 
 type AcceptedConnection<Permit = OwnedSemaphorePermit> =
@@ -313,11 +317,11 @@ fn spawn_accept(
         let sender = sender.clone();
         let stopped = stopped.clone();
         local.spawn_local(async move {
-            let hand_over = |endpoint, stream, slot| {
+            let dispatch = |endpoint, stream, slot| {
                 // A thread may have ended, because the server is stopping.
                 let _ = sender.send((endpoint, stream, slot));
             };
-            if let Err(error) = listen::accept(bound, stopped, hand_over).await {
+            if let Err(error) = listen::accept(bound, stopped, dispatch).await {
                 tracing::error!(error = %error, "a listener failed");
             }
         });
@@ -333,7 +337,7 @@ async fn serve_connections<Permit: 'static>(
     let drain_timeout = frontend.config.request_timeout();
     loop {
         let (endpoint, stream, slot) = tokio::select! {
-            Some(handed) = connections.recv() => handed,
+            Some(connection) = connections.recv() => connection,
             _ = stopped.wait_for(|stop| *stop) => break,
         };
         let frontend = Arc::clone(&frontend);

@@ -123,7 +123,7 @@ fn exporter(
     config: &TracingConfig,
     runtime: &Runtime,
 ) -> Result<OtlpExporter, opentelemetry_otlp::ExporterBuildError> {
-    let _inside = runtime.enter();
+    let _runtime_guard = runtime.enter();
     let mut exporter = OtlpExporter::builder()
         .with_tonic()
         .with_endpoint(endpoint(&config.address))
@@ -193,14 +193,14 @@ impl<E: SpanExporter> BatchExporter<E> {
     /// [`STOP_TIMEOUT`].
     async fn run(mut self, stopped: watch::Receiver<()>) {
         let mut stopping = stopped.clone();
-        let late = async {
+        let stop_expired = async {
             // Nothing is ever sent on this channel, so the call waits until the sender is dropped.
             let _ = stopping.changed().await;
             tokio::time::sleep(STOP_TIMEOUT).await;
         };
         tokio::select! {
             () = self.send(stopped) => {}
-            () = late => self.losses.record(1, "the member stops"),
+            () = stop_expired => self.losses.record(1, "the member stops"),
         }
     }
 
@@ -239,10 +239,14 @@ impl<E: SpanExporter> BatchExporter<E> {
 }
 
 /// Waits until a batch is full, or until [`BATCH_DELAY`] has passed. The batch consists of the queued spans and of
-/// `taken` spans that were already removed from the queue.
-async fn wait_for_batch<T>(taken: usize, spans: &mpsc::Receiver<T>, stopped: &watch::Receiver<()>) {
+/// `batched` spans that were already removed from the queue.
+async fn wait_for_batch<T>(
+    batched: usize,
+    spans: &mpsc::Receiver<T>,
+    stopped: &watch::Receiver<()>,
+) {
     let end = tokio::time::Instant::now() + BATCH_DELAY;
-    while taken + spans.len() < BATCH_SPANS_MAX
+    while batched + spans.len() < BATCH_SPANS_MAX
         && tokio::time::Instant::now() < end
         && stopped.has_changed().is_ok()
     {
@@ -304,15 +308,16 @@ mod tests {
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn full_batch_is_exported_without_delay() {
         let (_running, stopped) = watch::channel(());
-        for (more, waits) in [(BATCH_SPANS_MAX - 2, true), (BATCH_SPANS_MAX - 1, false)] {
+        for (additional, should_wait) in [(BATCH_SPANS_MAX - 2, true), (BATCH_SPANS_MAX - 1, false)]
+        {
             let (sender, spans) = mpsc::channel(QUEUE_SPANS_MAX);
             let began = tokio::time::Instant::now();
             let arrive = async {
                 tokio::time::sleep(BATCH_DELAY / 4).await;
-                (0..more).for_each(|_| sender.try_send(()).unwrap());
+                (0..additional).for_each(|_| sender.try_send(()).unwrap());
             };
             tokio::join!(wait_for_batch(1, &spans, &stopped), arrive);
-            assert_eq!(began.elapsed() >= BATCH_DELAY, waits, "with {more} more spans");
+            assert_eq!(began.elapsed() >= BATCH_DELAY, should_wait, "with {additional} more spans");
         }
     }
 

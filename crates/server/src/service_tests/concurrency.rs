@@ -8,13 +8,13 @@ use etched_proto::etcdserverpb as pb;
 use etched_proto::v3lockpb::{LockRequest, LockResponse};
 
 use crate::work_tests::client::{Call, Client};
-use crate::work_tests::member::{Member, rest, with_member};
+use crate::work_tests::member::{Member, settle, with_member};
 
 /// Longer than the maximum backoff between two deletion attempts.
-const AGAIN_WITHIN: Duration = Duration::from_secs(10);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn lock(client: &mut Client, lease: i64) -> Call {
-    client.ask("/v3lockpb.Lock/Lock", &LockRequest { name: "n".into(), lease }).await
+    client.unary("/v3lockpb.Lock/Lock", &LockRequest { name: "n".into(), lease }).await
 }
 
 /// The keys of the lock, in order.
@@ -22,10 +22,11 @@ fn keys(member: &Member) -> Vec<String> {
     let reader = &member.state.reader;
     // All keys with the prefix `n/`.
     let all = pb::RangeRequest { key: "n/".into(), range_end: "n0".into(), ..Default::default() };
-    let (found, _) = reader.range(&all).expect("a range");
+    let (found, _) = reader.range(&all).expect("the range succeeds");
     let text = |kv: &bytes::Bytes| {
-        let kv: etched_proto::mvccpb::KeyValue = prost::Message::decode(kv.clone()).expect("a key");
-        String::from_utf8(kv.key.to_vec()).expect("text")
+        let kv: etched_proto::mvccpb::KeyValue =
+            prost::Message::decode(kv.clone()).expect("the key-value pair decodes");
+        String::from_utf8(kv.key.to_vec()).expect("the text is valid UTF-8")
     };
     found.kvs.iter().map(text).collect()
 }
@@ -41,26 +42,26 @@ fn cancelled_lock_waiter_key_is_deleted_despite_auth_changes() {
         holder.read_response::<LockResponse>().await;
         let waiter = lock(client, 2).await;
         member.replicate(1).await;
-        rest().await;
+        settle().await;
         assert_eq!(keys(member), ["n/1", "n/2"]);
 
         drop(waiter);
-        let mut withdrawal = member.proposed(1).await;
+        let mut deletion = member.proposed(1).await;
         // No client requested this deletion: the server proposed it. The preceding raft entry enables authentication,
         // so the deletion is denied.
         member.load(RequestKind::AuthEnable, [pb::AuthEnableRequest {}]);
-        member.round(&mut withdrawal);
+        member.round(&mut deletion);
         assert_eq!(keys(member), ["n/1", "n/2"], "refused");
         // Another call with the same lease arrives in between, and must not adopt the key that is about to be deleted.
         disable_auth(member);
         let second = lock(client, 2).await;
-        rest().await;
-        let again = tokio::time::timeout(AGAIN_WITHIN, member.replicate(1));
-        again.await.expect("it is tried again");
+        settle().await;
+        let retry = tokio::time::timeout(RETRY_TIMEOUT, member.replicate(1));
+        retry.await.expect("the deletion is retried");
         assert_eq!(keys(member), ["n/1"]);
         member.replicate(1).await;
         until_waiting(member, 1).await;
-        assert_eq!(keys(member), ["n/1", "n/2"], "put anew");
+        assert_eq!(keys(member), ["n/1", "n/2"], "the key is created again");
         member.load(RequestKind::DeleteRange, [delete("n/1")]);
         assert_eq!(second.read_response::<LockResponse>().await.key, "n/2");
         assert_eq!(keys(member), ["n/2"]);
@@ -109,7 +110,7 @@ fn lock_key_is_kept_while_another_call_with_the_same_lease_waits() {
         until_waiting(member, 2).await;
 
         drop(first);
-        rest().await;
+        settle().await;
         member.load(RequestKind::DeleteRange, [delete("n/1")]);
         assert_eq!(second.read_response::<LockResponse>().await.key, "n/2");
         assert_eq!(keys(member), ["n/2"]);
@@ -120,7 +121,7 @@ fn lock_key_is_kept_while_another_call_with_the_same_lease_waits() {
 fn lock_key_is_deleted_when_the_last_call_of_its_lease_is_cancelled() {
     with_member(async |member, client| {
         let (first, second) = two_waiting_calls(member, client).await;
-        rest().await;
+        settle().await;
         drop((first, second));
         member.replicate(1).await;
         assert_eq!(keys(member), ["n/1"]);

@@ -13,33 +13,33 @@ use crate::work_tests::member::{Member, with_member};
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 /// A lease that has expired. Its renewal is answered when its revocation is applied.
-const ENDING: i64 = 7;
+const EXPIRED: i64 = 7;
 /// A lease that lives for another day.
-const LIVING: i64 = 8;
+const LIVE: i64 = 8;
 const DAY: i64 = 24 * 3600;
 
 /// After this delay, the result of a renewal is too stale to be sent.
-const TOO_OLD: Duration = Duration::from_millis(200);
+const STALE_AFTER: Duration = Duration::from_millis(200);
 
 /// More messages than the HTTP/2 library buffers for a connection.
-const MANY: usize = 40_000;
+const REQUESTS: usize = 40_000;
 
 /// Returns a stream with pending renewals for both leases.
 async fn waiting_stream(member: &mut Member, client: &mut Client) -> Call {
     let hour = 3600;
-    let leases = [(ENDING, hour), (LIVING, DAY)];
+    let leases = [(EXPIRED, hour), (LIVE, DAY)];
     member.load(RequestKind::LeaseGrant, leases.map(|(id, ttl)| pb::LeaseGrantRequest { id, ttl }));
     let state = &member.state;
     let later = state.lifecycle.now() + Duration::from_secs(2 * hour as u64);
-    assert_eq!(state.internals().lessor.lock().expired(later, 2), [ENDING]);
+    assert_eq!(state.internals().lessor.lock().expired(later, 2), [EXPIRED]);
     let mut stream = client.open(KEEP_ALIVE).await;
-    let mut asked = 0;
-    for id in [ENDING, LIVING] {
+    let mut sent_bytes = 0;
+    for id in [EXPIRED, LIVE] {
         let request = pb::LeaseKeepAliveRequest { id };
-        asked += request.encoded_len() as u64;
+        sent_bytes += request.encoded_len() as u64;
         stream.send(&request);
     }
-    while state.metrics.received_bytes.get() < asked {
+    while state.metrics.received_bytes.get() < sent_bytes {
         yield_now().await;
     }
     stream
@@ -47,8 +47,8 @@ async fn waiting_stream(member: &mut Member, client: &mut Client) -> Call {
 
 async fn expect_responses(stream: &mut Call, count: usize, id: i64, ttl: i64) {
     for _ in 0..count {
-        let response = stream.next_message().await.expect("a response");
-        let response = pb::LeaseKeepAliveResponse::decode(response).expect("a message");
+        let response = stream.next_message().await.expect("a response arrives");
+        let response = pb::LeaseKeepAliveResponse::decode(response).expect("the response decodes");
         assert_eq!((response.id, response.ttl), (id, ttl));
     }
 }
@@ -61,10 +61,10 @@ fn revoke(member: &mut Member, id: i64) {
 fn delayed_keepalive_response_does_not_report_a_stale_ttl() {
     with_member(async |member, client| {
         let mut stream = waiting_stream(member, client).await;
-        revoke(member, LIVING);
-        tokio::time::sleep(TOO_OLD).await;
-        revoke(member, ENDING);
-        for id in [ENDING, LIVING] {
+        revoke(member, LIVE);
+        tokio::time::sleep(STALE_AFTER).await;
+        revoke(member, EXPIRED);
+        for id in [EXPIRED, LIVE] {
             expect_responses(&mut stream, 1, id, 0).await;
         }
     });
@@ -75,15 +75,15 @@ fn keepalive_stream_accepts_many_requests_behind_a_slow_one() {
     with_member(async |member, client| {
         let mut stream = waiting_stream(member, client).await;
         let mut other = client.open(KEEP_ALIVE).await;
-        for _ in 0..MANY {
+        for _ in 0..REQUESTS {
             // The client interleaves its two streams. When all requests of `other` have been sent, all requests of
             // `stream` have been sent too.
-            stream.send(&pb::LeaseKeepAliveRequest { id: LIVING });
-            other.send(&pb::LeaseKeepAliveRequest { id: LIVING });
+            stream.send(&pb::LeaseKeepAliveRequest { id: LIVE });
+            other.send(&pb::LeaseKeepAliveRequest { id: LIVE });
         }
-        expect_responses(&mut other, MANY, LIVING, DAY).await;
-        revoke(member, ENDING);
-        expect_responses(&mut stream, 1, ENDING, 0).await;
-        expect_responses(&mut stream, MANY + 1, LIVING, DAY).await;
+        expect_responses(&mut other, REQUESTS, LIVE, DAY).await;
+        revoke(member, EXPIRED);
+        expect_responses(&mut stream, 1, EXPIRED, 0).await;
+        expect_responses(&mut stream, REQUESTS + 1, LIVE, DAY).await;
     });
 }

@@ -1,7 +1,7 @@
 //! The certificates of a member, for clients and for other members.
 
 mod monitor;
-mod side;
+mod port;
 
 use std::io;
 use std::sync::{Arc, mpsc};
@@ -16,22 +16,22 @@ use etched_member::state::config::Config;
 use etched_transport::{ClientTls, Dialer};
 
 use etched_net::tls_accept::{TlsAcceptor, warn_unsupported_suites};
-use side::PortTls;
+use port::PortTls;
 
 /// Like [`TlsSettings::peer_dialer`], but generates no certificate. Peers with generated certificates do not request a
 /// client certificate.
 pub(crate) fn read_only_dialer(config: &Config) -> Result<Dialer, etched_tls::Error> {
     let tls = &config.peer_tls;
     let client = match tls.auto_years {
-        Some(_) if tls.info.is_empty() => side::peer_tls_client(config, &Default::default(), true),
-        _ => side::peer_tls_client(config, &tls.info, false),
+        Some(_) if tls.info.is_empty() => port::peer_tls_client(config, &Default::default(), true),
+        _ => port::peer_tls_client(config, &tls.info, false),
     };
     Ok(dialer(config, Arc::new(client?)))
 }
 
 fn dialer(config: &Config, client: Arc<etched_tls::Client>) -> Dialer {
-    let config_now = Arc::new(move || client.config().map_err(io::Error::other));
-    let tls = ClientTls { config: config_now, reason: etched_tls::describe_error };
+    let current_config = Arc::new(move || client.config().map_err(io::Error::other));
+    let tls = ClientTls { config: current_config, reason: etched_tls::describe_error };
     let timeout = config.election_timeout + Duration::from_secs(1);
     Dialer::new(timeout, Some(tls)).with_local_address(local_address(config))
 }
@@ -73,8 +73,8 @@ impl TlsSettings {
         if let (Some(client), Some(peer)) = (&client, &peer) {
             warn_of_shared_ca(client, peer);
         }
-        let sides = client.iter().chain(&peer).cloned().collect();
-        Ok(Self { client, peer, _monitor: monitor::start(sides) })
+        let ports = client.iter().chain(&peer).cloned().collect();
+        Ok(Self { client, peer, _monitor: monitor::start(ports) })
     }
 
     /// Creates the dialer for connections to other members.
@@ -82,23 +82,23 @@ impl TlsSettings {
     /// # Errors
     /// [`StartError::Tls`].
     pub(crate) fn peer_dialer(&self, config: &Config) -> Result<Dialer, StartError> {
-        let client = match self.peer.as_ref().and_then(|side| side.client.clone()) {
+        let client = match self.peer.as_ref().and_then(|port_tls| port_tls.client.clone()) {
             Some(client) => client,
-            None => Arc::new(side::peer_tls_client(config, &config.peer_tls.info, false)?),
+            None => Arc::new(port::peer_tls_client(config, &config.peer_tls.info, false)?),
         };
         Ok(dialer(config, client))
     }
 
     /// The state of the certificates for clients and for members, for the metrics.
     pub(crate) fn expiries(&self) -> Vec<Certificates> {
-        let named = |kind, all: Vec<etched_tls::Expiry>| {
-            all.into_iter().map(move |expiry| (kind, expiry.name, expiry.time))
+        let named = |kind, expiries: Vec<etched_tls::Expiry>| {
+            expiries.into_iter().map(move |expiry| (kind, expiry.name, expiry.time))
         };
-        let state = |side: &PortTls| {
-            let report = side.report();
+        let state = |port_tls: &PortTls| {
+            let report = port_tls.report();
             let others = named("ca", report.authorities).chain(named("caller", report.callers));
             Certificates {
-                port: side.port,
+                port: port_tls.port,
                 expires_soon: report.own.as_ref().is_some_and(etched_tls::Expiry::is_near),
                 own: report.own.map(|expiry| expiry.time),
                 others: others.collect(),

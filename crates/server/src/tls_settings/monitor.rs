@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use etched_tls::Expiry;
 
-use super::side::PortTls;
+use super::port::PortTls;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after an attempt to renew a generated certificate.
@@ -20,12 +20,12 @@ const WARN_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const WARNINGS_MAX: usize = 256;
 
 /// Starts the thread, if there are certificates. It exits when the sender is dropped.
-pub(super) fn start(sides: Vec<PortTls>) -> Option<mpsc::Sender<()>> {
-    if sides.is_empty() {
+pub(super) fn start(ports: Vec<PortTls>) -> Option<mpsc::Sender<()>> {
+    if ports.is_empty() {
         return None;
     }
-    let monitor = |side| Monitor { side, renewed: None, warned: BTreeMap::new() };
-    let mut monitors: Vec<_> = sides.into_iter().map(monitor).collect();
+    let monitor = |tls| Monitor { tls, renewed: None, warned: BTreeMap::new() };
+    let mut monitors: Vec<_> = ports.into_iter().map(monitor).collect();
     let (sender, dropped) = mpsc::channel();
     let run = move || {
         while dropped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
@@ -39,7 +39,7 @@ pub(super) fn start(sides: Vec<PortTls>) -> Option<mpsc::Sender<()>> {
 }
 
 struct Monitor {
-    side: PortTls,
+    tls: PortTls,
     renewed: Option<Instant>,
     /// The time at which each warning was logged. The key consists of the message, the kind of certificate, and the
     /// certificate's expiry.
@@ -48,8 +48,8 @@ struct Monitor {
 
 impl Monitor {
     fn check(&mut self) {
-        let report = self.side.report();
-        if let Some(generated) = &self.side.generated
+        let report = self.tls.report();
+        if let Some(generated) = &self.tls.generated
             && report.own.as_ref().is_some_and(Expiry::is_near)
             && self.renewed.is_none_or(|at| at.elapsed() >= RENEW_RETRY_INTERVAL)
         {
@@ -67,14 +67,14 @@ impl Monitor {
         }
     }
 
-    fn warn(&mut self, kind: &'static str, all: &[Expiry]) {
-        for expiry in all.iter().filter(|expiry| expiry.is_near()) {
+    fn warn(&mut self, kind: &'static str, expiries: &[Expiry]) {
+        for expiry in expiries.iter().filter(|expiry| expiry.is_near()) {
             let message = match expiry.left() {
                 0.. => "a certificate expires soon",
                 _ => "a certificate has expired",
             };
             self.warned.entry((message, kind, expiry.clone())).or_insert_with(|| {
-                let port = self.side.port;
+                let port = self.tls.port;
                 let name = &expiry.name;
                 tracing::warn!(port, kind, name, "not-after" = expiry.date(), "{message}");
                 Instant::now()

@@ -19,7 +19,7 @@ pub(crate) struct Call {
 
 impl Client {
     /// Starts a unary call.
-    pub(crate) async fn ask(&mut self, path: &str, message: &impl Message) -> Call {
+    pub(crate) async fn unary(&mut self, path: &str, message: &impl Message) -> Call {
         let mut call = self.open(path).await;
         call.requests.send_data(framed(message), true).expect("the stream is open");
         call
@@ -40,8 +40,8 @@ impl Client {
             .header("te", "trailers")
             .header("user-agent", "work-tests")
             .body(())
-            .expect("a request");
-        let (response, requests) = sender.send_request(request, false).expect("a stream");
+            .expect("the request is valid");
+        let (response, requests) = sender.send_request(request, false).expect("a stream opens");
         Call { requests, response: Some(response), responses: None, received: BytesMut::new() }
     }
 }
@@ -55,24 +55,29 @@ impl Call {
     /// Reads and discards `messages` responses.
     pub(crate) async fn skip(&mut self, messages: usize) {
         for _ in 0..messages {
-            self.next_message().await.expect("the stream goes on");
+            self.next_message().await.expect("the stream has another message");
         }
     }
 
     /// Returns the response of a successful unary call.
     pub(crate) async fn read_response<M: Message + Default>(mut self) -> M {
-        let message = self.next_message().await.expect("an answer");
-        assert!(self.next_message().await.is_none(), "one answer");
-        let responses = self.responses.as_mut().expect("it has begun");
-        let trailers = responses.trailers().await.expect("an open stream").expect("trailers");
+        let message = self.next_message().await.expect("the call has a response");
+        assert!(self.next_message().await.is_none(), "a unary call has one response");
+        let responses = self.responses.as_mut().expect("the response headers have arrived");
+        let trailers = responses
+            .trailers()
+            .await
+            .expect("the stream is not reset")
+            .expect("the response has trailers");
         assert_eq!(trailers["grpc-status"], "0");
-        M::decode(message).expect("a message")
+        M::decode(message).expect("the response decodes")
     }
 
     /// Returns the status code of a call that is rejected immediately.
-    pub(crate) async fn refusal(mut self) -> String {
-        let response = self.response.take().expect("nobody took it").await.expect("a response");
-        response.headers()["grpc-status"].to_str().expect("digits").to_owned()
+    pub(crate) async fn error_code(mut self) -> String {
+        let response =
+            self.response.take().expect("it is taken only once").await.expect("a response arrives");
+        response.headers()["grpc-status"].to_str().expect("the status is ASCII").to_owned()
     }
 
     /// Reads the call to its end. Returns its status, or None if the server has reset it.
@@ -98,11 +103,14 @@ impl Call {
                 }
             }
             if let Some(response) = self.response.take() {
-                self.responses = Some(response.await.expect("a response").into_body());
+                self.responses = Some(response.await.expect("a response arrives").into_body());
             }
-            let responses = self.responses.as_mut().expect("set above");
-            let data = responses.data().await?.expect("an open stream");
-            responses.flow_control().release_capacity(data.len()).expect("what has been received");
+            let responses = self.responses.as_mut().expect("the response headers have arrived");
+            let data = responses.data().await?.expect("the stream is not reset");
+            responses
+                .flow_control()
+                .release_capacity(data.len())
+                .expect("the released bytes were received");
             self.received.extend_from_slice(&data);
         }
     }
@@ -112,6 +120,6 @@ fn framed(message: &impl Message) -> Bytes {
     let mut out = BytesMut::new();
     out.put_u8(0);
     out.put_u32(message.encoded_len() as u32);
-    message.encode(&mut out).expect("there is room");
+    message.encode(&mut out).expect("there is enough space");
     out.freeze()
 }

@@ -26,13 +26,13 @@ thread_local! {
     static HAS_PANICKED: Cell<bool> = const { Cell::new(false) };
 }
 
-fn notice_panics() {
+fn install_panic_hook() {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
-        let usual = std::panic::take_hook();
+        let default_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
             HAS_PANICKED.set(true);
-            usual(info);
+            default_hook(info);
         }));
     });
     HAS_PANICKED.set(false);
@@ -48,25 +48,31 @@ pub(crate) struct Live {
 
 impl Live {
     pub(crate) fn start() -> Self {
-        notice_panics();
+        install_panic_hook();
         let member = Member::start();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.expect("a runtime");
+        let runtime = runtime.expect("the runtime starts");
         let local = LocalSet::new();
         etched_member::network_thread::enter::enter(&local, &member.state, 0);
-        let (own, other) = UnixStream::pair().expect("two sockets");
-        for socket in [&own, &other] {
-            socket.set_nonblocking(true).expect("a socket");
+        let (server_socket, client_socket) = UnixStream::pair().expect("a socket pair is created");
+        for socket in [&server_socket, &client_socket] {
+            socket.set_nonblocking(true).expect("the socket is usable");
         }
         let (stop, stopped) = watch::channel(false);
         let frontend = Frontend::new(Arc::clone(&member.state), Vec::new);
         frontend.open();
         let endpoint = Arc::new(ListenEndpoint { service: Service::Grpc, plain: true, tls: None });
-        local.spawn_local(listen::serve(frontend, endpoint, AcceptedStream::Unix(own), stopped));
+        local.spawn_local(listen::serve(
+            frontend,
+            endpoint,
+            AcceptedStream::Unix(server_socket),
+            stopped,
+        ));
         let client = local.block_on(&runtime, async {
-            let socket = tokio::net::UnixStream::from_std(other).expect("a socket");
+            let socket =
+                tokio::net::UnixStream::from_std(client_socket).expect("the socket is usable");
             let handshake = h2::client::handshake(socket).await;
-            let (requests, connection) = handshake.expect("an HTTP/2 server");
+            let (requests, connection) = handshake.expect("the HTTP/2 handshake succeeds");
             tokio::task::spawn_local(async { drop(connection.await) });
             Client(requests)
         });

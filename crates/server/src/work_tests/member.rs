@@ -37,7 +37,7 @@ use crate::listen::{self, AcceptedStream, ListenEndpoint};
 /// Entries that [`Member::load`] replicates as one batch.
 const LOAD_BATCH: usize = 1000;
 /// The number of yields to the runtime that lets the network tasks finish all their work.
-const TURNS_TO_REST: usize = 50;
+const YIELDS_TO_SETTLE: usize = 50;
 
 pub(crate) struct Member {
     pub(crate) state: Arc<MemberState>,
@@ -63,21 +63,28 @@ fn config() -> Config {
 impl Member {
     pub(super) fn start() -> Self {
         let disk = SimDisk::new();
-        disk.create_dir(Path::new("/data/member/snap")).expect("a working disk");
+        disk.create_dir(Path::new("/data/member/snap")).expect("the simulated disk works");
         let options = etched_storage::Options { cache_bytes: 128 << 20, ..Default::default() };
         let medium = Arc::new(SimMedium::new(&disk));
-        let (storage, found) = Storage::open_on(medium, options).expect("a fresh file");
+        let (storage, found) = Storage::open_on(medium, options).expect("a new database opens");
         let found = OpenedStorage { storage, boot: found, indexing: None };
-        let tokens = TokenProvider::new(&config().auth).expect("no keys");
-        let begins = InitialCluster::for_restart(&config());
-        let process = Environment::new(PeerClient::default(), 1);
-        let booted = boot(config(), begins.as_ref(), process, CountedDisk(disk), found, tokens);
-        let booted = booted.expect("a fresh member");
+        let tokens =
+            TokenProvider::new(&config().auth).expect("the default token provider needs no keys");
+        let initial_cluster = InitialCluster::for_restart(&config());
+        let environment = Environment::new(PeerClient::default(), 1);
+        let booted =
+            boot(config(), initial_cluster.as_ref(), environment, CountedDisk(disk), found, tokens);
+        let booted = booted.expect("a new member starts");
         let MemberParts { state: member, mut raft_thread, flusher, .. } = booted;
-        raft_thread.start().expect("a fresh member");
+        raft_thread.start().expect("a new member starts");
         let frontend = Frontend::new(Arc::clone(&member), Vec::new);
         frontend.open();
-        Self { state: member, frontend, raft_thread, flusher: flusher.expect("nobody took it") }
+        Self {
+            state: member,
+            frontend,
+            raft_thread,
+            flusher: flusher.expect("it is taken only once"),
+        }
     }
 
     /// Waits until `proposals` proposals are queued, and has the raft thread process them as one batch.
@@ -89,10 +96,10 @@ impl Member {
     /// Waits until `proposals` proposals are queued for the raft thread, and removes them from the queue.
     pub(crate) async fn proposed(&mut self, proposals: usize) -> Vec<Event> {
         let mut events = Vec::new();
-        let mut taken = Vec::new();
+        let mut batch = Vec::new();
         while events.len() < proposals {
-            self.state.internals().inbox.take(&mut taken);
-            events.append(&mut taken);
+            self.state.internals().inbox.take(&mut batch);
+            events.append(&mut batch);
             yield_now().await;
         }
         assert_eq!(events.len(), proposals);
@@ -129,22 +136,25 @@ impl Member {
 
     /// Opens a further connection.
     pub(crate) async fn connect(&self) -> Client {
-        let (own, other) = tokio::net::UnixStream::pair().expect("two sockets");
+        let (server_socket, client_socket) =
+            tokio::net::UnixStream::pair().expect("a socket pair is created");
         let frontend = Arc::clone(&self.frontend);
         let (stop, stopped) = watch::channel(false);
-        let own = AcceptedStream::Unix(own.into_std().expect("a socket"));
+        let server_socket =
+            AcceptedStream::Unix(server_socket.into_std().expect("the socket is usable"));
         tokio::task::spawn_local(async move {
-            listen::serve(frontend, endpoint(), own, stopped).await;
+            listen::serve(frontend, endpoint(), server_socket, stopped).await;
             drop(stop);
         });
-        let (requests, connection) = h2::client::handshake(other).await.expect("an HTTP/2 server");
+        let (requests, connection) =
+            h2::client::handshake(client_socket).await.expect("the HTTP/2 handshake succeeds");
         tokio::task::spawn_local(connection);
         Client(requests)
     }
 
     /// Flushes all changes to the database file.
     pub(super) fn flush(&mut self) {
-        self.flusher.commit_waiting().expect("a working disk");
+        self.flusher.commit_waiting().expect("the simulated disk works");
         let mut events = Vec::new();
         self.state.internals().inbox.take(&mut events);
         self.round(&mut events);
@@ -160,7 +170,8 @@ impl Member {
     }
 
     pub(crate) fn round(&mut self, events: &mut Vec<Event>) {
-        charge(Account::Raft, || self.raft_thread.handle_events(events)).expect("a working disk");
+        charge(Account::Raft, || self.raft_thread.handle_events(events))
+            .expect("the simulated disk works");
     }
 }
 
@@ -169,8 +180,8 @@ fn endpoint() -> Arc<ListenEndpoint> {
 }
 
 /// Lets the network thread finish its work.
-pub(crate) async fn rest() {
-    for _ in 0..TURNS_TO_REST {
+pub(crate) async fn settle() {
+    for _ in 0..YIELDS_TO_SETTLE {
         yield_now().await;
     }
 }
@@ -179,21 +190,27 @@ pub(crate) async fn rest() {
 pub(crate) fn with_member<T>(work: impl AsyncFnOnce(&mut Member, &mut Client) -> T) -> T {
     let mut member = Member::start();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.expect("a runtime");
+    let runtime = runtime.expect("the runtime starts");
     let local = LocalSet::new();
     etched_member::network_thread::enter::enter(&local, &member.state, 0);
-    let (own, other) = UnixStream::pair().expect("two sockets");
-    for socket in [&own, &other] {
-        socket.set_nonblocking(true).expect("a socket");
+    let (server_socket, client_socket) = UnixStream::pair().expect("a socket pair is created");
+    for socket in [&server_socket, &client_socket] {
+        socket.set_nonblocking(true).expect("the socket is usable");
     }
     let (_stop, stopped) = watch::channel(false);
     let frontend = Arc::clone(&member.frontend);
-    local.spawn_local(listen::serve(frontend, endpoint(), AcceptedStream::Unix(own), stopped));
+    local.spawn_local(listen::serve(
+        frontend,
+        endpoint(),
+        AcceptedStream::Unix(server_socket),
+        stopped,
+    ));
     let client = async {
-        let socket = tokio::net::UnixStream::from_std(other).expect("a socket");
+        let socket = tokio::net::UnixStream::from_std(client_socket).expect("the socket is usable");
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(16 << 20).initial_connection_window_size(16 << 20);
-        let (requests, connection) = builder.handshake(socket).await.expect("an HTTP/2 server");
+        let (requests, connection) =
+            builder.handshake(socket).await.expect("the HTTP/2 handshake succeeds");
         let mut client = Client(requests);
         tokio::select! {
             biased;

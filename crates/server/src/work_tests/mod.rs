@@ -32,7 +32,7 @@ use etched_proto::etcdserverpb as pb;
 use etched_apply::raft_request::RequestKind;
 
 use account::{Account, allocated, logged};
-use member::{Member, rest, with_member};
+use member::{Member, settle, with_member};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request as Op;
 use record::{Work, check};
@@ -40,9 +40,9 @@ use record::{Work, check};
 /// Number of keys, which are overwritten in turn.
 const KEYS: usize = 100;
 /// Number of concurrent requests during the warm-up. No workload uses more.
-const AT_ONCE_MAX: usize = 200;
+const CONCURRENT_CALLS_MAX: usize = 200;
 /// Rounds of a workload before it is measured.
-const ROUNDS_BEFORE: usize = 20;
+const WARM_UP_ROUNDS: usize = 20;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -85,7 +85,7 @@ fn compare_and_put(number: usize) -> pb::TxnRequest {
 async fn puts(member: &mut Member, client: &mut Client, count: usize) {
     let mut calls = Vec::new();
     for number in 0..count {
-        calls.push(client.ask(PUT, &put(number)).await);
+        calls.push(client.unary(PUT, &put(number)).await);
     }
     member.replicate(count).await;
     for call in calls {
@@ -96,7 +96,7 @@ async fn puts(member: &mut Member, client: &mut Client, count: usize) {
 async fn transactions(member: &mut Member, client: &mut Client, count: usize) {
     let mut calls = Vec::new();
     for number in 0..count {
-        calls.push(client.ask(TXN, &compare_and_put(number)).await);
+        calls.push(client.unary(TXN, &compare_and_put(number)).await);
     }
     member.replicate(count).await;
     for call in calls {
@@ -118,41 +118,41 @@ async fn measure(
     // While a blocking task runs, a paused clock does not jump to the next timer.
     let (_measuring, measured) = tokio::sync::oneshot::channel::<()>();
     tokio::task::spawn_blocking(|| measured.blocking_recv());
-    for _ in 0..ROUNDS_BEFORE {
+    for _ in 0..WARM_UP_ROUNDS {
         round(member, client).await;
     }
     member.flush();
-    rest().await;
-    let so_far = || (allocated(Account::Network), allocated(Account::Raft), logged());
-    let before = so_far();
+    settle().await;
+    let totals = || (allocated(Account::Network), allocated(Account::Raft), logged());
+    let before = totals();
     for _ in 0..rounds {
         round(member, client).await;
     }
-    rest().await;
+    settle().await;
     tokio::time::resume();
-    Work::between(before, so_far(), rounds * operations)
+    Work::between(before, totals(), rounds * operations)
 }
 
 /// Grows the tables of pending requests to their final size.
 async fn warm_up(member: &mut Member, client: &mut Client) {
     for _ in 0..4 {
-        puts(member, client, AT_ONCE_MAX).await;
+        puts(member, client, CONCURRENT_CALLS_MAX).await;
     }
-    transactions(member, client, AT_ONCE_MAX).await;
+    transactions(member, client, CONCURRENT_CALLS_MAX).await;
 }
 
 #[test]
 fn single_and_batched_put_costs_match_the_baseline() {
     with_member(async |member, client| {
         warm_up(member, client).await;
-        let alone = measure(member, client, 200, 1, async |member, client| {
+        let single = measure(member, client, 200, 1, async |member, client| {
             puts(member, client, 1).await;
         });
-        check("put", &alone.await);
-        let many = measure(member, client, 20, 50, async |member, client| {
+        check("put", &single.await);
+        let batched = measure(member, client, 20, 50, async |member, client| {
             puts(member, client, 50).await;
         });
-        check("put in a batch of 50", &many.await);
+        check("put in a batch of 50", &batched.await);
     });
 }
 
@@ -160,14 +160,14 @@ fn single_and_batched_put_costs_match_the_baseline() {
 fn single_and_batched_compare_and_put_costs_match_the_baseline() {
     with_member(async |member, client| {
         warm_up(member, client).await;
-        let alone = measure(member, client, 200, 1, async |member, client| {
+        let single = measure(member, client, 200, 1, async |member, client| {
             transactions(member, client, 1).await;
         });
-        check("compare and put", &alone.await);
-        let many = measure(member, client, 20, 50, async |member, client| {
+        check("compare and put", &single.await);
+        let batched = measure(member, client, 20, 50, async |member, client| {
             transactions(member, client, 50).await;
         });
-        check("compare and put in a batch of 50", &many.await);
+        check("compare and put in a batch of 50", &batched.await);
     });
 }
 
@@ -187,7 +187,7 @@ fn load_keys(member: &mut Member) {
 
 #[test]
 fn key_page_and_count_read_costs_match_the_baseline() {
-    let one = pb::RangeRequest { key: key(50_000).into(), ..pb::RangeRequest::default() };
+    let single_key = pb::RangeRequest { key: key(50_000).into(), ..pb::RangeRequest::default() };
     let all = pb::RangeRequest { key: "key".into(), range_end: "kez".into(), ..Default::default() };
     let page = pb::RangeRequest { limit: 500, ..all.clone() };
     let count = pb::RangeRequest { count_only: true, ..all.clone() };
@@ -195,15 +195,15 @@ fn key_page_and_count_read_costs_match_the_baseline() {
         warm_up(member, client).await;
         load_keys(member);
         let reads = [
-            ("read of one key", one, 1),
+            ("read of one key", single_key, 1),
             ("page of 500 of 100,000 keys with their count", page, 100_000),
             ("count of 100,000 keys", count, 100_000),
         ];
-        for (name, request, found) in reads {
+        for (name, request, expected_count) in reads {
             let work = measure(member, client, 100, 1, async |_, client| {
                 let response: pb::RangeResponse =
-                    client.ask(RANGE, &request).await.read_response().await;
-                assert_eq!(response.count, found);
+                    client.unary(RANGE, &request).await.read_response().await;
+                assert_eq!(response.count, expected_count);
             });
             check(name, &work.await);
         }

@@ -53,7 +53,7 @@ pub(super) fn check(workload: &str, work: &Work) {
     let mut record = parse(&std::fs::read_to_string(path()).unwrap_or_default());
     if std::env::var_os(RECORD).is_some() {
         record.insert(workload.to_owned(), *work);
-        std::fs::write(path(), print(&record)).expect("the source is there");
+        std::fs::write(path(), print(&record)).expect("the baseline file is writable");
         return;
     }
     let recorded = record.get(workload);
@@ -83,7 +83,7 @@ fn parse(text: &str) -> BTreeMap<String, Work> {
     let line = |line: &str| {
         let mut words = line.split_whitespace();
         let work = Work(std::array::from_fn(|_| {
-            words.next().and_then(|word| word.parse().ok()).expect("a number in each column")
+            words.next().and_then(|word| word.parse().ok()).expect("each column has a number")
         }));
         (words.collect::<Vec<_>>().join(" "), work)
     };

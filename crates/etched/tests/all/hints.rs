@@ -21,20 +21,20 @@ fn flag_errors_are_followed_by_a_hint() {
         ),
         ("console", r#""error":"\"console\" is not a valid flag","hint":"use etchedutl console""#),
     ] {
-        let said = stderr(&[argument], &[]);
-        assert!(said.contains(lines), "{said}");
+        let output = stderr(&[argument], &[]);
+        assert!(output.contains(lines), "{output}");
     }
-    let said = stderr(&[], &[("ETCD_QUOTA_BACKEND_BYTES", "8GB")]);
-    assert!(said.contains(r#""hint":"write bytes without a unit: 8589934592""#), "{said}");
+    let output = stderr(&[], &[("ETCD_QUOTA_BACKEND_BYTES", "8GB")]);
+    assert!(output.contains(r#""hint":"write bytes without a unit: 8589934592""#), "{output}");
 }
 
 #[test]
 fn help_lists_the_other_commands() {
-    let said = stderr(&["--help"], &[]);
+    let output = stderr(&["--help"], &[]);
     for command in
         ["etched gateway", "etched grpc-proxy", "etched completion", "etched man", "etchedutl"]
     {
-        assert!(said.contains(&format!("\n  {command}")), "{command}: {said}");
+        assert!(output.contains(&format!("\n  {command}")), "{command}: {output}");
     }
 }
 
@@ -42,9 +42,9 @@ fn help_lists_the_other_commands() {
 fn log_with(config: &str) -> String {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, format!("{config}\nauto-compaction-mode: never\n")).unwrap();
-    let said = stderr(&["--config-file", file.path().to_str().unwrap()], &[]);
-    assert!(said.contains("loaded server configuration") && said.contains("never"), "{said}");
-    said
+    let output = stderr(&["--config-file", file.path().to_str().unwrap()], &[]);
+    assert!(output.contains("loaded server configuration") && output.contains("never"), "{output}");
+    output
 }
 
 #[test]
@@ -63,8 +63,8 @@ fn misplaced_config_key_gets_a_hint_with_the_right_section() {
         ("client-transport-security: {cert-fiel: x}", "did you mean cert-file?"),
         ("data-dri: x", "did you mean data-dir?"),
     ] {
-        let said = log_with(config);
-        assert!(said.contains(hint), "{said}");
+        let output = log_with(config);
+        assert!(output.contains(hint), "{output}");
     }
 }
 
@@ -79,7 +79,7 @@ fn sample_config_has_no_unknown_or_ignored_keys() {
     let all = keys.map(|line| line.trim_start_matches('#')).collect::<Vec<_>>().join("\n");
     assert!(all.contains("\n  cert-file: "));
     for config in [sample.as_str(), &all] {
-        let said = log_with(config);
-        assert!(!said.contains("unknown keys") && !said.contains("no effect"), "{said}");
+        let output = log_with(config);
+        assert!(!output.contains("unknown keys") && !output.contains("no effect"), "{output}");
     }
 }

@@ -10,7 +10,7 @@ use prost::Message;
 use tokio::task::yield_now;
 
 use crate::work_tests::client::{Call, Client};
-use crate::work_tests::member::{Member, rest, with_member};
+use crate::work_tests::member::{Member, settle, with_member};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const TXN: &str = "/etcdserverpb.KV/Txn";
@@ -47,20 +47,20 @@ async fn send(
     count: usize,
 ) -> Vec<Call> {
     let received = || member.state.metrics.received_bytes.get();
-    let all = received() + (count * request.encoded_len()) as u64;
+    let expected = received() + (count * request.encoded_len()) as u64;
     let mut calls = Vec::new();
     for _ in 0..count {
-        calls.push(client.ask(path, request).await);
+        calls.push(client.unary(path, request).await);
     }
-    while received() < all {
+    while received() < expected {
         yield_now().await;
     }
-    rest().await;
+    settle().await;
     calls
 }
 
 /// Lets the raft thread work until `responses` is done.
-async fn serving<T>(member: &mut Member, responses: impl Future<Output = T>) -> T {
+async fn while_serving<T>(member: &mut Member, responses: impl Future<Output = T>) -> T {
     let serve = async {
         loop {
             member.turn();
@@ -74,7 +74,7 @@ async fn serving<T>(member: &mut Member, responses: impl Future<Output = T>) -> 
 }
 
 async fn revision_of(put: Call) -> i64 {
-    put.read_response::<pb::PutResponse>().await.header.expect("a header").revision
+    put.read_response::<pb::PutResponse>().await.header.expect("the response has a header").revision
 }
 
 #[test]
@@ -84,10 +84,10 @@ fn write_overtakes_a_busy_connection_whose_writes_stay_in_order() {
         let flood = send(member, busy, PUT, &put("flood", 10), 1000).await;
         let small = send(member, &mut quiet, PUT, &put("small", 10), 1).await.remove(0);
         let large = send(member, &mut quiet, PUT, &put("large", 200_000), 1).await.remove(0);
-        serving(member, async {
+        while_serving(member, async {
             let small = revision_of(small).await;
             let large = revision_of(large).await;
-            assert!(small < 300 && large < 350, "they came at {small} and {large}");
+            assert!(small < 300 && large < 350, "the writes have revisions {small} and {large}");
             let mut last = 0;
             for call in flood {
                 let revision = revision_of(call).await;
@@ -101,18 +101,18 @@ fn write_overtakes_a_busy_connection_whose_writes_stay_in_order() {
 
 #[test]
 fn write_waits_for_only_one_long_txn_even_if_txns_are_cancelled() {
-    for gives_up in [false, true] {
+    for cancels in [false, true] {
         with_member(async |member, busy| {
             load_values(member);
             let before = member.state.reader.current_revision();
             let mut quiet = member.connect().await;
             let mut flood = send(member, busy, TXN, &long_txn(), 20).await;
-            while gives_up && !flood.is_empty() {
+            while cancels && !flood.is_empty() {
                 drop(flood.remove(0));
-                rest().await;
+                settle().await;
             }
             let small = send(member, &mut quiet, PUT, &put("small", 10), 1).await.remove(0);
-            serving(member, async {
+            while_serving(member, async {
                 assert_eq!(revision_of(small).await, before + 2);
                 for call in flood {
                     assert!(call.read_response::<pb::TxnResponse>().await.succeeded);
@@ -135,10 +135,14 @@ fn lock_overtakes_queued_locks_of_another_connection() {
             flood.extend(send(member, busy, LOCK, &lock(number.to_string()), 1).await);
         }
         let call = send(member, &mut quiet, LOCK, &lock("quiet".into()), 1).await.remove(0);
-        serving(member, async {
-            let revision =
-                call.read_response::<LockResponse>().await.header.expect("a header").revision;
-            assert!(revision < 300, "it came at {revision}");
+        while_serving(member, async {
+            let revision = call
+                .read_response::<LockResponse>()
+                .await
+                .header
+                .expect("the response has a header")
+                .revision;
+            assert!(revision < 300, "the lock has revision {revision}");
             for call in flood {
                 call.read_response::<LockResponse>().await;
             }

@@ -44,10 +44,11 @@ impl PortTls {
     pub(super) fn for_peers(config: &Config) -> Result<Option<Self>, Error> {
         let hosts = config.peer.iter().filter_map(Listen::host).collect();
         let expected = expected(&config.advertise_peer_urls, true);
-        let side = Self::new(config, &config.peer_tls, "peer", hosts, expected)?;
-        let Some(side) = side else { return Ok(None) };
-        let client = peer_tls_client(config, side.acceptor.tls().info(), side.generated.is_some())?;
-        Ok(Some(Self { client: Some(Arc::new(client)), ..side }))
+        let port_tls = Self::new(config, &config.peer_tls, "peer", hosts, expected)?;
+        let Some(port_tls) = port_tls else { return Ok(None) };
+        let client =
+            peer_tls_client(config, port_tls.acceptor.tls().info(), port_tls.generated.is_some())?;
+        Ok(Some(Self { client: Some(Arc::new(client)), ..port_tls }))
     }
 
     fn new(
@@ -86,9 +87,9 @@ impl PortTls {
     /// Reloads changed files, and returns the state of the certificates for incoming and outgoing connections.
     pub(super) fn report(&self) -> Report {
         let mut report = self.acceptor.tls().report();
-        if let Some(dialing) = self.client.as_ref().map(|client| client.report()) {
-            report.own = report.own.into_iter().chain(dialing.own).min();
-            report.has_refused_files |= dialing.has_refused_files;
+        if let Some(client_report) = self.client.as_ref().map(|client| client.report()) {
+            report.own = report.own.into_iter().chain(client_report.own).min();
+            report.has_refused_files |= client_report.has_refused_files;
         }
         report
     }
