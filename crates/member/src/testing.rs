@@ -49,11 +49,12 @@ pub fn start<D: Disk>(
     received: &ReceivedSnapshots,
 ) -> Result<MemberParts<D>, String> {
     let config = Config { cache_bytes: 1 << 20, ..config };
-    let begins = InitialCluster::for_restart(&config);
-    let process = Environment::new(PeerClient::default(), 1);
-    let mut booted = open_member(disk, open, config, received, begins.as_ref(), process)?;
-    booted.raft_thread.start().map_err(|error| error.to_string())?;
-    Ok(booted)
+    let initial_cluster = InitialCluster::for_restart(&config);
+    let environment = Environment::new(PeerClient::default(), 1);
+    let mut parts =
+        open_member(disk, open, config, received, initial_cluster.as_ref(), environment)?;
+    parts.raft_thread.start().map_err(|error| error.to_string())?;
+    Ok(parts)
 }
 
 /// Opens a member without replaying its log. This is the first part of [`start`].
@@ -65,13 +66,14 @@ pub fn open_member<D: Disk>(
     open: &OpenStore<'_>,
     config: Config,
     received: &ReceivedSnapshots,
-    begins: Option<&InitialCluster>,
-    process: Environment,
+    initial_cluster: Option<&InitialCluster>,
+    environment: Environment,
 ) -> Result<MemberParts<D>, String> {
     let (storage, _etcd_lock) =
         open_storage(&config, disk, open, received).map_err(|error| error.to_string())?;
     let tokens = TokenProvider::new(&config.auth).map_err(|error| error.to_string())?;
-    boot(config, begins, process, disk.clone(), storage, tokens).map_err(|error| error.to_string())
+    boot(config, initial_cluster, environment, disk.clone(), storage, tokens)
+        .map_err(|error| error.to_string())
 }
 
 /// [`start`] on a simulated disk.
@@ -87,11 +89,11 @@ pub(crate) fn start_as(
 /// Runs the member's threads until `work` returns, then stops the member if its disk still works. The receiver passed
 /// to `work` is notified if a thread exits early.
 pub fn with_member<D: Disk, T>(
-    booted: MemberParts<D>,
+    parts: MemberParts<D>,
     work: impl AsyncFnOnce(Arc<MemberState>, watch::Receiver<bool>) -> T,
 ) -> T {
-    let MemberParts { state: member, raft_thread, flusher, .. } = booted;
-    let (ended, end) = watch::channel(false);
+    let MemberParts { state: member, raft_thread, flusher, .. } = parts;
+    let (ended, ended_receiver) = watch::channel(false);
     let threads = [
         std::thread::spawn({
             let ended = ended.clone();
@@ -101,7 +103,7 @@ pub fn with_member<D: Disk, T>(
             }
         }),
         std::thread::spawn(move || {
-            let flusher = flusher.expect("nobody took it");
+            let flusher = flusher.expect("the flusher has not been taken");
             if flusher.run().is_err() {
                 ended.send_replace(true);
             }
@@ -110,10 +112,10 @@ pub fn with_member<D: Disk, T>(
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .build()
-        .expect("a runtime without network");
+        .expect("the runtime builds");
     let local = LocalSet::new();
     crate::network_thread::enter::enter(&local, &member, 0);
-    let result = local.block_on(&runtime, work(Arc::clone(&member), end));
+    let result = local.block_on(&runtime, work(Arc::clone(&member), ended_receiver));
     member.store.flush.stop();
     let [raft_thread, flusher] = threads;
     flusher.join().expect("the flusher does not panic");
@@ -133,7 +135,7 @@ pub async fn propose(
         member.proposals.submit(NoCredentials, kind, &message.encode_to_vec()).await.ok()?;
     let response = match outcome.result {
         Err(Error::NoSpace) => return None,
-        result => result.expect("nothing else in this workload is refused"),
+        result => result.expect("only NoSpace can reject this workload"),
     };
     assert!(!matches!(
         response,

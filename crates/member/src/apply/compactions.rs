@@ -122,7 +122,7 @@ impl Apply {
             let compactions = &mut self.compactions;
             compactions.swept_waiters.append(&mut compactions.waiters);
             let took = clock::since(compactions.began.unwrap_or(self.member.lifecycle.started));
-            let removed = std::mem::take(&mut compactions.removed);
+            let removed_keys = std::mem::take(&mut compactions.removed);
             if let Some(began) = compactions.began.take() {
                 metrics.compaction_total.observe(millis(began));
             }
@@ -131,7 +131,7 @@ impl Apply {
             tracing::info!(
                 "compact-revision" = finished,
                 ?took,
-                "number-of-keys-compacted" = removed,
+                "number-of-keys-compacted" = removed_keys,
                 "current-db-size-bytes" = sizes.total_bytes,
                 "current-db-size" = size_text(sizes.total_bytes),
                 "current-db-size-in-use-bytes" = sizes.in_use_bytes,

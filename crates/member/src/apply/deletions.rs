@@ -8,10 +8,12 @@ use prost::Message as _;
 
 /// Logs one deletion. `records` are the records of the batch, in revision order.
 pub(super) fn log(audit: &Audit, deletion: &Deletion, records: &[(Revision, Record)]) {
-    let from = &records[records.partition_point(|(at, _)| at.main < deletion.revision)..];
-    let own = from.iter().take_while(|(at, _)| at.main == deletion.revision);
-    let keys = own.filter(|(_, record)| record.tombstone).map(|(_, record)| {
-        KeyValue::decode(record.bytes.clone()).expect("this batch has encoded it").key
+    let remaining =
+        &records[records.partition_point(|(revision, _)| revision.main < deletion.revision)..];
+    let at_revision =
+        remaining.iter().take_while(|(revision, _)| revision.main == deletion.revision);
+    let keys = at_revision.filter(|(_, record)| record.tombstone).map(|(_, record)| {
+        KeyValue::decode(record.bytes.clone()).expect("the record was encoded in this batch").key
     });
     audit.log_deletion(deletion, keys);
 }

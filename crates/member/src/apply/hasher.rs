@@ -31,11 +31,11 @@ impl Hasher {
     /// Creates a hasher for a store that has applied all entries up to `applied`.
     pub(crate) fn new(member: &MemberState, applied: u64) -> Self {
         let ids = member.leases.lessor.lock().listing().ids();
-        let leases = ids.into_iter().fold(0, |sum: u64, id| sum.wrapping_add(mix(id as u64)));
-        let is_on = member.config.has(Gate::SelfRepair);
+        let lease_sum = ids.into_iter().fold(0, |sum: u64, id| sum.wrapping_add(mix(id as u64)));
+        let is_enabled = member.config.has(Gate::SelfRepair);
         let hasher = Self {
-            is_enabled: is_on,
-            lease_sum: leases,
+            is_enabled,
+            lease_sum,
             auth_revision: auth_revision(&member.auth),
             batch: Vec::new(),
             term: (0, false),
@@ -48,19 +48,20 @@ impl Hasher {
         hasher
     }
 
-    /// Updates the hashed state with the result of a request. `revoked` is the lease that the request tried to revoke.
+    /// Updates the hashed state with the result of a request. `revoked_lease` is the lease that the request tried to
+    /// revoke.
     pub(crate) fn on_result(
         &mut self,
         auth: &Auth,
         response: &Result<ApplyResponse, Error>,
-        revoked: i64,
+        revoked_lease: i64,
     ) {
         match response {
             Ok(ApplyResponse::LeaseGranted { id, .. }) => {
                 self.lease_sum = self.lease_sum.wrapping_add(mix(*id as u64))
             }
             Ok(ApplyResponse::LeaseRevoked) => {
-                self.lease_sum = self.lease_sum.wrapping_sub(mix(revoked as u64))
+                self.lease_sum = self.lease_sum.wrapping_sub(mix(revoked_lease as u64))
             }
             Ok(ApplyResponse::Auth(_)) => self.auth_revision = auth_revision(auth),
             _ => {}
@@ -114,16 +115,20 @@ impl Hasher {
         mut records: &[(Revision, Record)],
     ) {
         repair.history.lock().record(applied, self.term.0, None);
-        let has_others = self.is_enabled && cluster.read().members.len() > 1;
+        let has_peers = self.is_enabled && cluster.read().members.len() > 1;
         let mut hashes = repair.hashes.lock();
-        if !has_others && let Some((_, state)) = self.batch.drain(..).next_back() {
+        if !has_peers && let Some((_, state)) = self.batch.drain(..).next_back() {
             hashes.restart_at(applied, state);
         }
         for (revision, state) in self.batch.drain(..) {
-            let own;
-            (own, records) =
-                records.split_at(records.iter().take_while(|(at, _)| at.main <= revision).count());
-            let hash = own.iter().fold(state, |pair, (_, record)| {
+            let entry_records;
+            (entry_records, records) = records.split_at(
+                records
+                    .iter()
+                    .take_while(|(record_revision, _)| record_revision.main <= revision)
+                    .count(),
+            );
+            let hash = entry_records.iter().fold(state, |pair, (_, record)| {
                 pair.map(|hash| crc32c::crc32c_append(hash, &record.bytes))
             });
             hashes.push(hash, state);
@@ -133,15 +138,15 @@ impl Hasher {
 
     /// Returns two state hashes: one that covers the set of leases, and one that does not.
     fn state(&self, revision: i64) -> [u32; 2] {
-        [self.lease_sum, 0].map(|leases| state(revision, self.auth_revision, leases))
+        [self.lease_sum, 0].map(|lease_sum| state(revision, self.auth_revision, lease_sum))
     }
 }
 
 /// The state hash of an empty store.
 pub(crate) const EMPTY_STATE: u32 = state(1, 0, 0);
 
-const fn state(revision: i64, users: u64, leases: u64) -> u32 {
-    mix(mix(revision as u64 ^ users << 40) ^ leases) as u32
+const fn state(revision: i64, auth_revision: u64, lease_sum: u64) -> u32 {
+    mix(mix(revision as u64 ^ auth_revision << 40) ^ lease_sum) as u32
 }
 
 fn auth_revision(auth: &Auth) -> u64 {

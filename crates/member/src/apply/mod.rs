@@ -120,23 +120,31 @@ impl Apply {
         self.member.timings.committed(is_clustered);
         let mut batch_deadline = clock::now() + BATCH_TIME;
         let bytes_max = BATCH_BYTES_MAX.min(self.member.store.flush.step_capacity_bytes());
-        for (at, entry) in entries.iter().enumerate() {
-            let mut compacts = false;
-            assert_eq!(entry.kind, EntryKind::Normal, "raft must see a membership change");
+        for (position, entry) in entries.iter().enumerate() {
+            let mut is_compaction = false;
+            assert_eq!(
+                entry.kind,
+                EntryKind::Normal,
+                "conf changes are applied by the raft thread"
+            );
             hit(Failpoint::BeforeApplyOneEntryNormal);
-            let ended = with_decoded(entry, |decoded| {
+            let finished_at = with_decoded(entry, |decoded| {
                 let request = decoded.as_ref().and_then(|decoded| decoded.request.as_ref());
-                compacts = matches!(request, Some(Request::Compaction(_)));
+                is_compaction = matches!(request, Some(Request::Compaction(_)));
                 if self.batch_bytes > 0 && request.is_some_and(|request| self.is_expensive(request))
                 {
                     self.finish_batch()?;
                 }
                 self.apply_entry_with(entry, |apply| apply.apply_request(entry, decoded))
             })?;
-            let is_last = at + 1 == entries.len();
+            let is_last = position + 1 == entries.len();
             // A compaction ends the batch. Later changes may need the space that the compaction frees, so they must not
             // be in the same commit.
-            if ended >= batch_deadline || self.batch_bytes >= bytes_max || compacts || is_last {
+            if finished_at >= batch_deadline
+                || self.batch_bytes >= bytes_max
+                || is_compaction
+                || is_last
+            {
                 self.finish_batch()?;
                 if is_last || should_stop() {
                     break;
@@ -150,28 +158,28 @@ impl Apply {
         Ok(())
     }
 
-    /// Applies a membership change. Unless the change is rejected, `in_raft` is called to apply it to the raft node.
-    /// Returns the change and its response, which the caller sends to the client.
+    /// Applies a membership change. Unless the change is rejected, `apply_in_raft` is called to apply it to the raft
+    /// node. Returns the change and its response, which the caller sends to the client.
     pub(crate) fn apply_conf_change(
         &mut self,
         entry: &Entry,
         change: &ConfChange,
-        in_raft: impl FnOnce() -> Result<ConfState, etched_consensus::Error>,
+        apply_in_raft: impl FnOnce() -> Result<ConfState, etched_consensus::Error>,
     ) -> Result<Result<(Change, ApplyResponse), Error>, Fatal> {
         hit(Failpoint::BeforeApplyOneConfChange);
         let result = self.apply_entry_with(entry, |apply| {
             match apply.applier.validate_conf_change(change) {
-                Ok(valid) => {
-                    let conf_state = in_raft()?;
+                Ok(validated) => {
+                    let conf_state = apply_in_raft()?;
                     Hasher::before_conf_change(
                         &apply.member.cluster,
                         &apply.member.repair,
                         entry.index,
                         change,
                     );
-                    report::change(&apply.member.identity, &apply.member.cluster, &valid);
-                    let members = apply.applier.change_members(valid.clone(), conf_state);
-                    Ok(Ok((valid, ApplyResponse::Members(members))))
+                    report::change(&apply.member.identity, &apply.member.cluster, &validated);
+                    let members = apply.applier.change_members(validated.clone(), conf_state);
+                    Ok(Ok((validated, ApplyResponse::Members(members))))
                 }
                 // The rejected change is not passed to raft, whose configuration must stay unchanged too.
                 Err(ConfChangeError::Refused(refusal)) => {
@@ -225,7 +233,7 @@ impl Apply {
         if let Some(audit) = member.audit.as_ref() {
             self.unaudited_deletions
                 .drain(..)
-                .for_each(|one| deletions::log(audit, &one, &batch.commit.records));
+                .for_each(|deletion| deletions::log(audit, &deletion, &batch.commit.records));
         }
         #[cfg(any(test, feature = "testing"))]
         if let Some(journal) = &mut self.journal {
@@ -244,7 +252,7 @@ impl Apply {
             member.store.note_logged(member.reader.memory_bytes(), member.raft.budgets.unstored);
         }
         let unapplied = status.unapplied_bytes.fetch_sub(bytes, Ordering::AcqRel);
-        assert!(unapplied >= bytes, "the raft thread counts entries before it hands them over");
+        assert!(unapplied >= bytes, "the raft thread counts entries before it queues them");
         // A Status request that follows a response must report at least the index of that response's entry.
         status.applied.store(self.applied.index, Ordering::Release);
         let log_bytes = status.wal_bytes.load(Ordering::Relaxed);
@@ -274,10 +282,12 @@ impl Apply {
         }
         let waiter = decoded.as_ref().and_then(|decoded| self.waiters.take(decoded.id));
         let Some(DecodedEntry { id, caller, request: Some(request), .. }) = decoded else {
-            if let Some(old) = V2Request::from_entry(entry).filter(V2Request::is_client_write) {
+            if let Some(v2_request) =
+                V2Request::from_entry(entry).filter(V2Request::is_client_write)
+            {
                 tracing::error!(
                     index = entry.index,
-                    path = old.path,
+                    path = v2_request.path,
                     "skipped a write of the v2 API; only members of etcd 3.5 keep such data"
                 );
             }
@@ -286,16 +296,16 @@ impl Apply {
         };
         let operation = Operation::from_request(&request);
         let put_bytes = put_bytes(&request);
-        let revoked = if let Request::LeaseRevoke(revoke) = &request { revoke.id } else { 0 };
+        let revoked_lease = if let Request::LeaseRevoke(revoke) = &request { revoke.id } else { 0 };
         let exceeds_quota = self.quota_exceeded && quota::adds_data(&request);
         let now = started.saturating_duration_since(self.member.lifecycle.started);
         let is_replayed = entry.index <= self.member.raft.replayed;
-        let is_logged = waiter.is_some()
-            || (revoked != 0 && !is_replayed && is_proposer(self.member.member_id, id));
+        let is_audited = waiter.is_some()
+            || (revoked_lease != 0 && !is_replayed && is_proposer(self.member.member_id, id));
         if let Request::ClusterMemberAttrSet(publication) = &request {
             self.observe_start(publication.member_id, id, started);
         }
-        let before = self.applier.revision();
+        let revision_before = self.applier.revision();
         let ApplyResult { response, notice } =
             self.applier.apply(entry.index, &caller, request, now, waiter.is_some())?;
         let took = clock::since(started);
@@ -319,14 +329,14 @@ impl Apply {
             self.member.older_members.check_disputed_refusal(entry, &caller, error);
         }
         self.record_metrics(operation, put_bytes, &response, took);
-        self.hasher.on_result(&self.member.auth, &response, revoked);
+        self.hasher.on_result(&self.member.auth, &response, revoked_lease);
         self.record_entry(entry, response.as_ref().err());
         let revision = self.applier.revision();
-        if revision > before && !is_logged && self.member.audit.is_some() {
+        if revision > revision_before && !is_audited && self.member.audit.is_some() {
             self.unaudited_deletions.push(Deletion {
                 revision,
                 user: caller.username,
-                lease: revoked,
+                lease: revoked_lease,
                 is_replayed,
             });
         }
@@ -353,7 +363,7 @@ impl Apply {
                 .read()
                 .members
                 .get(&peer)
-                .is_some_and(|it| !it.client_urls.is_empty());
+                .is_some_and(|existing| !existing.client_urls.is_empty());
             member.metrics.peer_starts.observe(peer, request_id, is_restart, now);
         }
     }
@@ -454,14 +464,16 @@ impl Apply {
             Notice::AlarmDisarmed { member_id, kind } => {
                 metrics.count_alarm(*member_id, *kind, -1.0);
                 report::disarmed(*member_id, *kind);
-                let own = (self.member.member_id, AlarmType::Nospace as i32);
-                if (*member_id, *kind) == own && self.applied.index > self.member.raft.replayed {
+                let own_alarm = (self.member.member_id, AlarmType::Nospace as i32);
+                if (*member_id, *kind) == own_alarm
+                    && self.applied.index > self.member.raft.replayed
+                {
                     self.member.store.own_alarm.disarmed();
                 }
             }
-            Notice::ClusterVersion { before, now } => {
-                report::version(&self.member.identity, before.as_deref(), now);
-                metrics.set_cluster_version(before.as_deref(), now);
+            Notice::ClusterVersion { before: old_version, now } => {
+                report::version(&self.member.identity, old_version.as_deref(), now);
+                metrics.set_cluster_version(old_version.as_deref(), now);
             }
             Notice::LeaseRevoked { .. } => {}
             Notice::Auth { request, changed } => {

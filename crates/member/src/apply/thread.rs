@@ -99,8 +99,8 @@ impl ApplyThread {
         if self.thread.is_none() {
             let queue = Arc::clone(&self.queue);
             let member = Arc::clone(&self.lock().apply.member);
-            let failed = move |error| member.raft.fail(error);
-            self.thread = Some(spawn_permanent("apply", move || queue.serve(), failed));
+            let on_failure = move |error| member.raft.fail(error);
+            self.thread = Some(spawn_permanent("apply", move || queue.serve(), on_failure));
         }
     }
 
@@ -170,13 +170,13 @@ impl Queue {
         loop {
             let mut bytes = 0;
             let fits = |entry: &&Entry| {
-                let before = bytes;
+                let bytes_before = bytes;
                 bytes += entry.data.len();
-                before < SWEEP_AFTER_BYTES
+                bytes_before < SWEEP_AFTER_BYTES
             };
-            let part;
-            (part, rest) = rest.split_at(rest.iter().take_while(fits).count());
-            apply.apply(part, true, should_stop)?;
+            let batch;
+            (batch, rest) = rest.split_at(rest.iter().take_while(fits).count());
+            apply.apply(batch, true, should_stop)?;
             if rest.is_empty() || should_stop() {
                 break;
             }

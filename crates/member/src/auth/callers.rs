@@ -141,25 +141,30 @@ mod tests {
 
     #[test]
     fn anonymous_read_is_rejected_if_auth_is_enabled_during_the_read() {
-        let member = start_as(&etched_sim::SimDisk::new(), config()).expect("a member");
+        let member = start_as(&etched_sim::SimDisk::new(), config()).expect("the member starts");
         with_member(member, async |state, _| {
-            let nobody = Credentials::default();
+            let anonymous = Credentials::default();
             let range = pb::RangeRequest::default();
-            let allowed =
-                state.authorizer.authorize(&nobody, Action::Range(&range)).expect("no users");
+            let auth_revision = state
+                .authorizer
+                .authorize(&anonymous, Action::Range(&range))
+                .expect("auth is disabled");
             let add = pb::AuthUserAddRequest { name: "root".into(), ..Default::default() };
             let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
-            propose(&state, RequestKind::AuthUserAdd, &add).await.expect("added");
-            propose(&state, RequestKind::AuthUserGrantRole, &grant).await.expect("granted");
-            assert_eq!(state.authorizer.check_auth_revision(allowed), Ok(()));
+            propose(&state, RequestKind::AuthUserAdd, &add).await.expect("the user is added");
+            propose(&state, RequestKind::AuthUserGrantRole, &grant)
+                .await
+                .expect("the role is granted");
+            assert_eq!(state.authorizer.check_auth_revision(auth_revision), Ok(()));
             propose(&state, RequestKind::AuthEnable, &pb::AuthEnableRequest {})
                 .await
-                .expect("enabled");
-            assert_eq!(state.authorizer.check_auth_revision(allowed), Err(Error::UserEmpty));
-            let empty =
-                state.authorizer.authorize(&nobody, Action::Txn(&pb::TxnRequest::default()));
+                .expect("auth is enabled");
+            assert_eq!(state.authorizer.check_auth_revision(auth_revision), Err(Error::UserEmpty));
+            let empty_txn =
+                state.authorizer.authorize(&anonymous, Action::Txn(&pb::TxnRequest::default()));
             assert_eq!(
-                empty.and_then(|allowed| state.authorizer.check_auth_revision(allowed)),
+                empty_txn
+                    .and_then(|auth_revision| state.authorizer.check_auth_revision(auth_revision)),
                 Ok(())
             );
         });

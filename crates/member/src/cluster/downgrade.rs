@@ -38,13 +38,13 @@ async fn checked_target(
     let target = Version::parse_target(target).ok_or(Error::WrongDowngradeVersionFormat)?;
     let current = cluster_and_target(cluster).cluster.ok_or(Error::ClusterVersionUnavailable)?;
     reads.wait_for_linearizable_read().await?;
-    let now = cluster_and_target(cluster);
+    let latest = cluster_and_target(cluster);
     // Reject the downgrade of a 3.5 cluster: etcd 3.4 cannot be a member, and etcd 3.5 can exit if it restarts during a
     // downgrade.
-    if now.cluster.map(Version::previous_minor) != Some(target) || cluster.allows_etcd_3_5() {
+    if latest.cluster.map(Version::previous_minor) != Some(target) || cluster.allows_etcd_3_5() {
         return Err(Error::InvalidDowngradeTarget);
     }
-    match now.target {
+    match latest.target {
         Some(_) => Err(Error::DowngradeInProcess),
         None => Ok(Downgrade { cluster: current, target }),
     }

@@ -107,11 +107,11 @@ pub(crate) async fn remove_with_context(
 
 /// Chooses the successor of a leader that is being removed: the local member, unless it is the one being removed.
 fn next_leader(member: &MemberState, removed: u64) -> Option<u64> {
-    let own = member.member_id;
-    if own == removed {
+    let local_id = member.member_id;
+    if local_id == removed {
         peers::longest_connected(&member.cluster, &member.peers)
     } else {
-        Some(own)
+        Some(local_id)
     }
 }
 
@@ -172,9 +172,9 @@ impl Voters {
         Self::without(cluster, None)
     }
 
-    fn without(cluster: &Cluster, left_out: Option<u64>) -> Self {
+    fn without(cluster: &Cluster, excluded: Option<u64>) -> Self {
         let voters = cluster.members.values().filter(|member| !member.is_learner);
-        let voters: Vec<&Member> = voters.filter(|member| Some(member.id) != left_out).collect();
+        let voters: Vec<&Member> = voters.filter(|member| Some(member.id) != excluded).collect();
         let started = voters.iter().filter(|member| !member.name.is_empty()).count();
         let ids = voters.iter().map(|member| member.id).collect();
         Self { all: voters.len(), started, ids }
@@ -185,12 +185,12 @@ fn quorum(members: usize) -> usize {
     members / 2 + 1
 }
 
-fn refuse_unless(enough: bool, what: &str) -> Result<(), Error> {
-    if enough {
+fn refuse_unless(has_quorum: bool, action: &str) -> Result<(), Error> {
+    if has_quorum {
         return Ok(());
     }
     let error = Error::NotEnoughStarted.status().1;
-    tracing::warn!(error, "rejecting member {what} request; not enough healthy members");
+    tracing::warn!(error, "rejecting member {action} request; not enough healthy members");
     Err(Error::NotEnoughStarted)
 }
 
@@ -204,9 +204,9 @@ pub fn check_add(member: &MemberState, is_learner: bool) -> Result<(), Error> {
     }
     let voters = Voters::from_cluster(&member.cluster.read());
     // A single-member cluster may always add a second member. Otherwise the cluster could never grow.
-    let grows = voters.all == 1 && voters.started == 1;
-    let enough = is_learner || grows || voters.started >= quorum(voters.all + 1);
-    refuse_unless(enough, "add")?;
+    let is_single_voter = voters.all == 1 && voters.started == 1;
+    let has_quorum = is_learner || is_single_voter || voters.started >= quorum(voters.all + 1);
+    refuse_unless(has_quorum, "add")?;
     if voters.all > 1 && count_connected(member, &voters.ids) < quorum(voters.all + 1) {
         let error = Error::Unhealthy.status().1;
         tracing::warn!(
@@ -227,14 +227,14 @@ pub fn check_remove(state: &MemberState, id: u64) -> Result<(), Error> {
     if !state.config.strict_reconfig_check {
         return Ok(());
     }
-    let (voters, left) = {
+    let (voters, remaining) = {
         let cluster = state.cluster.read();
         if cluster.members.get(&id).is_some_and(|member| member.is_learner) {
             return Ok(());
         }
         (Voters::from_cluster(&cluster), Voters::without(&cluster, Some(id)))
     };
-    refuse_unless(left.started >= quorum(left.all), "remove")?;
+    refuse_unless(remaining.started >= quorum(remaining.all), "remove")?;
     // A member that is down may be removed, because the quorum works without it.
     if id != state.member_id && state.peers.active_since(id).is_none() {
         return Ok(());
@@ -266,13 +266,14 @@ async fn check_learner_is_ready(state: &MemberState, id: u64) -> Result<(), Erro
     let (sender, matched) = oneshot::channel();
     state.raft.inbox.push(Event::Matched(sender));
     let matched = matched.await.map_err(|_| Error::Stopped)?.ok_or(Error::NotLeader)?;
-    let of = |id: u64| matched.iter().find(|(member, _)| *member == id).map(|(_, at)| *at);
-    let learner = of(id).ok_or(Error::MemberNotFound)?;
-    let own = of(state.member_id).unwrap_or_default();
-    let part = learner as f64 / own as f64;
-    if part < LEARNER_READY_RATIO {
+    let match_index =
+        |id: u64| matched.iter().find(|(member, _)| *member == id).map(|(_, index)| *index);
+    let learner_index = match_index(id).ok_or(Error::MemberNotFound)?;
+    let leader_index = match_index(state.member_id).unwrap_or_default();
+    let ratio = learner_index as f64 / leader_index as f64;
+    if ratio < LEARNER_READY_RATIO {
         tracing::error!(
-            "learner-ready-percent" = part,
+            "learner-ready-percent" = ratio,
             "ready-percent-threshold" = LEARNER_READY_RATIO,
             "rejecting promote learner: learner is not ready"
         );
@@ -318,8 +319,8 @@ mod tests {
         }
         let voters = Voters::from_cluster(&cluster);
         assert_eq!((voters.all, voters.started, &voters.ids[..]), (2, 1, &[1, 2][..]));
-        let left = Voters::without(&cluster, Some(1));
-        assert_eq!((left.all, left.started), (1, 0));
+        let remaining = Voters::without(&cluster, Some(1));
+        assert_eq!((remaining.all, remaining.started), (1, 0));
         assert_eq!([1, 2, 3, 4, 5].map(quorum), [1, 2, 2, 3, 3]);
     }
 }

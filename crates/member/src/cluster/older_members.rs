@@ -71,7 +71,7 @@ impl OlderMembers {
         kind: RequestKind,
         body: &[u8],
     ) -> Result<Prepared, Error> {
-        let mut is_current = false;
+        let mut has_caught_up = false;
         loop {
             let caller = self.authorizer.caller(credentials)?;
             let data = raft_request::encode_with_caller(id, &caller, kind, body);
@@ -88,10 +88,10 @@ impl OlderMembers {
             let alarm = alarm_error(&self.cluster.read(), &request);
             let refusal =
                 alarm.or_else(|| self.authorizer.authorize_caller(&caller, action?).err());
-            if !is_current && (refusal.is_some() || is_only_check) {
+            if !has_caught_up && (refusal.is_some() || is_only_check) {
                 // This member may not yet have applied a change that the client has already observed.
                 self.reads.wait_for_linearizable_read().await?;
-                is_current = true;
+                has_caught_up = true;
                 continue;
             }
             return Ok(
@@ -122,13 +122,13 @@ impl OlderMembers {
         }
         let decoded = raft_request::decode(entry.data.clone()).ok();
         let request = decoded.and_then(|decoded| decoded.request);
-        let as_root = self.authorizer.authorize_caller(caller, Action::Admin);
+        let admin_check = self.authorizer.authorize_caller(caller, Action::Admin);
         // etcd 3.5 also accepts requests from a deleted user for a short time.
         let is_unchecked = self.has_alarm_in_3_5()
-            || (as_root == Err(Error::UserNotFound) && self.cluster.allows_etcd_3_5());
+            || (admin_check == Err(Error::UserNotFound) && self.cluster.allows_etcd_3_5());
         let is_disputed = match (&request, error) {
             (Some(Request::Auth(request)), _) => {
-                if is_unchecked && as_root.is_err() && changes_users(request) {
+                if is_unchecked && admin_check.is_err() && changes_users(request) {
                     tracing::error!(
                         index = entry.index,
                         request = request.name(),
@@ -188,14 +188,14 @@ fn lacks_guard(request: &Request) -> bool {
 fn guard(request: &Request) -> Option<pb::TxnRequest> {
     let Request::Txn(txn) = request else { return None };
     let op = |request| pb::RequestOp { request: Some(request) };
-    let repeat = |read: &pb::RequestOp| match &read.request {
+    let to_count_read = |read: &pb::RequestOp| match &read.request {
         Some(Op::RequestRange(read)) if read.revision != 0 => {
             Some(op(Op::RequestRange(pb::RangeRequest { count_only: true, ..read.clone() })))
         }
         _ => None,
     };
-    let reads =
-        [&txn.success, &txn.failure].map(|ops| Vec::from_iter(ops.iter().filter_map(repeat)));
+    let reads = [&txn.success, &txn.failure]
+        .map(|ops| Vec::from_iter(ops.iter().filter_map(to_count_read)));
     if reads.iter().all(Vec::is_empty) {
         return None;
     }
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn txn_read_at_a_revision_needs_a_matching_guard() {
-        let reading = |revision| {
+        let txn_reading_at = |revision| {
             let read = Op::RequestRange(pb::RangeRequest { revision, ..Default::default() });
             let failure = vec![pb::RequestOp { request: Some(read) }];
             pb::TxnRequest { failure, ..Default::default() }.encode_to_vec()
@@ -221,10 +221,11 @@ mod tests {
                 raft_request::encode_with_caller(1, &Caller::default(), RequestKind::Txn, body);
             raft_request::decode(data).unwrap().request.unwrap()
         };
-        let guard_of = |revision| guard(&request(&reading(revision))).unwrap().encode_to_vec();
-        assert!(!lacks_guard(&request(&reading(0))));
-        assert!(lacks_guard(&request(&reading(5))));
-        assert!(!lacks_guard(&request(&[reading(5), guard_of(5)].concat())));
-        assert!(lacks_guard(&request(&[reading(5), guard_of(6)].concat())));
+        let guard_of =
+            |revision| guard(&request(&txn_reading_at(revision))).unwrap().encode_to_vec();
+        assert!(!lacks_guard(&request(&txn_reading_at(0))));
+        assert!(lacks_guard(&request(&txn_reading_at(5))));
+        assert!(!lacks_guard(&request(&[txn_reading_at(5), guard_of(5)].concat())));
+        assert!(lacks_guard(&request(&[txn_reading_at(5), guard_of(6)].concat())));
     }
 }

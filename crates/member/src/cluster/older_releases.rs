@@ -41,11 +41,15 @@ enum Reason {
 ///
 /// # Errors
 /// Describes how the data of the two members could diverge, and the remedy.
-pub fn check(name: &str, release: &str, own: ClusterConditions) -> Result<(), UnsafeRelease> {
+pub fn check(
+    name: &str,
+    release: &str,
+    conditions: ClusterConditions,
+) -> Result<(), UnsafeRelease> {
     // An etched member with the `HoldClusterVersion` gate adds this suffix.
     let version = Version::parse(release).filter(|_| !release.ends_with("+held"));
     let Some(version) = version else { return Ok(()) };
-    if let Some(reason) = reason(version, own) {
+    if let Some(reason) = reason(version, conditions) {
         return Err(UnsafeRelease { name: name.to_owned(), release: release.to_owned(), reason });
     }
     let advised = if is_below(version, "3.6.0") { "3.5.33" } else { "3.6.14" };
@@ -59,10 +63,10 @@ pub fn check(name: &str, release: &str, own: ClusterConditions) -> Result<(), Un
 }
 
 /// Describes what [`check`] might reject at this cluster version, for use when the members' releases are unknown.
-pub fn possible_refusal(cluster_version: &str, own: ClusterConditions) -> Option<String> {
+pub fn possible_refusal(cluster_version: &str, conditions: ClusterConditions) -> Option<String> {
     // For its first few seconds, a new cluster has either no version or version 3.0.
     let oldest = Version::parse(cluster_version).filter(|version| !is_below(*version, "3.4.0"));
-    let reason = reason(oldest.unwrap_or(OLDEST_MEMBER), own)?;
+    let reason = reason(oldest.unwrap_or(OLDEST_MEMBER), conditions)?;
     let releases = match reason {
         Reason::TooOld => "3.4",
         Reason::MissingPermissions => "before 3.5.30",
@@ -73,16 +77,16 @@ pub fn possible_refusal(cluster_version: &str, own: ClusterConditions) -> Option
     ))
 }
 
-fn reason(version: Version, own: ClusterConditions) -> Option<Reason> {
+fn reason(version: Version, conditions: ClusterConditions) -> Option<Reason> {
     let is_3_5 = is_below(version, "3.6.0");
     if version < OLDEST_MEMBER {
         Some(Reason::TooOld)
-    } else if is_3_5 && own.has_alarm && own.has_users {
+    } else if is_3_5 && conditions.has_alarm && conditions.has_users {
         Some(Reason::Alarm)
-    } else if is_3_5 && own.max_learners != 1 {
+    } else if is_3_5 && conditions.max_learners != 1 {
         Some(Reason::Learners)
     } else {
-        (is_below(version, "3.5.30") && own.has_users).then_some(Reason::MissingPermissions)
+        (is_below(version, "3.5.30") && conditions.has_users).then_some(Reason::MissingPermissions)
     }
 }
 

@@ -30,11 +30,11 @@ pub(crate) fn without_logging<T>(work: impl FnOnce() -> T) -> T {
 /// Logs the members, the cluster version and the active alarms at the end of a replay.
 pub(crate) fn state(identity: &Identity, cluster: &SharedCluster) {
     let cluster = cluster.read();
-    let (cluster_id, own) = ids(identity);
+    let (cluster_id, local_id) = ids(identity);
     for member in cluster.members.values() {
         tracing::info!(
             "cluster-id" = cluster_id,
-            "local-member-id" = own,
+            "local-member-id" = local_id,
             "recovered-remote-peer-id" = %format!("{:x}", member.id),
             "recovered-remote-peer-urls" = ?member.peer_urls,
             "recovered-remote-peer-is-learner" = member.is_learner,
@@ -51,13 +51,13 @@ pub(crate) fn state(identity: &Identity, cluster: &SharedCluster) {
 
 /// Logs a membership change before it is applied.
 pub(crate) fn change(identity: &Identity, cluster: &SharedCluster, change: &Change) {
-    let (cluster_id, own) = ids(identity);
+    let (cluster_id, local_id) = ids(identity);
     let cluster = cluster.read().clone();
-    let known = |id: &u64| cluster.members.get(id).cloned().unwrap_or_default();
+    let member_by_id = |id: &u64| cluster.members.get(id).cloned().unwrap_or_default();
     match change {
         Change::Add(Member { id, peer_urls, is_learner, .. }) => tracing::info!(
             "cluster-id" = cluster_id,
-            "local-member-id" = own,
+            "local-member-id" = local_id,
             "added-peer-id" = %format!("{id:x}"),
             "added-peer-peer-urls" = ?peer_urls,
             "added-peer-is-learner" = is_learner,
@@ -65,44 +65,44 @@ pub(crate) fn change(identity: &Identity, cluster: &SharedCluster, change: &Chan
         ),
         Change::Promote(id) => tracing::info!(
             "cluster-id" = cluster_id,
-            "local-member-id" = own,
+            "local-member-id" = local_id,
             "promoted-member-id" = %format!("{id:x}"),
             "promote member"
         ),
         Change::Remove(id) => tracing::info!(
             "cluster-id" = cluster_id,
-            "local-member-id" = own,
+            "local-member-id" = local_id,
             "removed-remote-peer-id" = %format!("{id:x}"),
-            "removed-remote-peer-urls" = ?known(id).peer_urls,
-            "removed-remote-peer-is-learner" = known(id).is_learner,
+            "removed-remote-peer-urls" = ?member_by_id(id).peer_urls,
+            "removed-remote-peer-is-learner" = member_by_id(id).is_learner,
             "removed member"
         ),
         Change::PeerUrls(id, urls) => tracing::info!(
             "cluster-id" = cluster_id,
-            "local-member-id" = own,
+            "local-member-id" = local_id,
             "updated-remote-peer-id" = %format!("{id:x}"),
             "updated-remote-peer-urls" = ?urls,
-            "updated-remote-peer-is-learner" = known(id).is_learner,
+            "updated-remote-peer-is-learner" = member_by_id(id).is_learner,
             "updated member"
         ),
     }
 }
 
 /// Logs a change of the cluster version, or the initial version.
-pub(crate) fn version(identity: &Identity, before: Option<&str>, now: &str) {
-    let (cluster_id, own) = ids(identity);
-    match before {
+pub(crate) fn version(identity: &Identity, old_version: Option<&str>, new_version: &str) {
+    let (cluster_id, local_id) = ids(identity);
+    match old_version {
         None => tracing::info!(
             "cluster-id" = cluster_id,
-            "local-member-id" = own,
-            "cluster-version" = now,
+            "local-member-id" = local_id,
+            "cluster-version" = new_version,
             "set initial cluster version"
         ),
-        Some(before) => tracing::info!(
+        Some(old_version) => tracing::info!(
             "cluster-id" = cluster_id,
-            "local-member-id" = own,
-            from = before,
-            to = now,
+            "local-member-id" = local_id,
+            from = old_version,
+            to = new_version,
             "updated cluster version"
         ),
     }
@@ -135,6 +135,6 @@ pub(crate) fn disarmed(member: u64, kind: i32) {
 }
 
 fn ids(identity: &Identity) -> (String, String) {
-    let own = identity.as_caller();
-    (format!("{:x}", own.cluster_id), format!("{:x}", own.member_id))
+    let caller = identity.as_caller();
+    (format!("{:x}", caller.cluster_id), format!("{:x}", caller.member_id))
 }

@@ -11,7 +11,7 @@ use crate::state::member::MemberState;
 
 /// Returns the flags that currently cause a warning, without their leading dashes.
 pub fn flags(member: &MemberState) -> impl Iterator<Item = &'static str> {
-    let all = [
+    let checks = [
         (
             "initial-advertise-peer-urls",
             other_stored_peer_urls(&member.config, &member.cluster, member.member_id).is_some(),
@@ -20,11 +20,11 @@ pub fn flags(member: &MemberState) -> impl Iterator<Item = &'static str> {
         ("listen-peer-urls", unserved_peer_urls(member).is_some()),
         ("unsafe-no-fsync", member.config.unsafe_no_fsync),
     ];
-    all.into_iter().filter_map(|(flag, applies)| applies.then_some(flag))
+    checks.into_iter().filter_map(|(flag, applies)| applies.then_some(flag))
 }
 
 fn stored_peer_urls(cluster: &SharedCluster, member_id: u64) -> Option<Vec<String>> {
-    cluster.read().members.get(&member_id).map(|own| own.peer_urls.clone())
+    cluster.read().members.get(&member_id).map(|member| member.peer_urls.clone())
 }
 
 /// Returns the peer URLs that the cluster stores for this member, if they differ from the configured ones.
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn loopback_peer_listener_is_flagged_only_with_a_non_loopback_peer_url() {
-        for (addresses, url, wanted) in [
+        for (addresses, url, expected) in [
             (&["127.0.0.1:2380"][..], "https://192.0.2.1:2380", true),
             (&["localhost:2380", "[::1]:2380"], "http://a.example:2380", true),
             (&["127.0.0.1:2380", "192.0.2.1:2380"], "http://192.0.2.1:2380", false),
@@ -86,10 +86,11 @@ mod tests {
             (&["127.0.0.1:2380"], "http://localhost:12380", false),
             (&["127.0.0.1:2380"], "unix://a:2380", false),
         ] {
-            let listeners: Vec<_> = addresses.iter().map(|it| Listen::plain(it)).collect();
+            let listeners: Vec<_> =
+                addresses.iter().map(|address| Listen::plain(address)).collect();
             assert_eq!(
                 listens_only_on_loopback(&listeners, &[url.to_owned()]),
-                wanted,
+                expected,
                 "{addresses:?} {url}"
             );
         }

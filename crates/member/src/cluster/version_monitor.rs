@@ -40,8 +40,8 @@ pub(crate) async fn watch_version(config: &Config, proposer: Proposer<'_>) {
 /// The server versions of all members. None for a member that does not answer.
 async fn member_versions(config: &Config, proposer: Proposer<'_>) -> Vec<(u64, Option<Version>)> {
     let members: Vec<Member> = proposer.cluster().members.values().cloned().collect();
-    let wait = config.request_timeout();
-    let mut found = Vec::with_capacity(members.len());
+    let timeout = config.request_timeout();
+    let mut member_versions = Vec::with_capacity(members.len());
     for member in members {
         // New members start one at a time. The prober reports any that remain unreachable.
         let has_served = !member.client_urls.is_empty();
@@ -49,16 +49,16 @@ async fn member_versions(config: &Config, proposer: Proposer<'_>) -> Vec<(u64, O
             proposer.own_version()
         } else {
             let client = proposer.client_for(member.id).with_warnings(has_served);
-            let versions = fetch_versions(&client, &member, wait).await;
+            let versions = fetch_versions(&client, &member, timeout).await;
             versions.and_then(|versions| Version::parse(&versions.server))
         };
         if version.is_none() && has_served {
             let id = format!("{:x}", member.id);
             tracing::warn!("remote-member-id" = id, "failed to get version");
         }
-        found.push((member.id, version));
+        member_versions.push((member.id, version));
     }
-    found
+    member_versions
 }
 
 async fn update(proposer: Proposer<'_>, versions: Vec<(u64, Option<Version>)>) {
@@ -81,9 +81,9 @@ async fn update(proposer: Proposer<'_>, versions: Vec<(u64, Option<Version>)>) {
             return;
         }
     };
-    let shown = version.short();
+    let short_version = version.short();
     match proposer.set_cluster_version(version).await {
-        Ok(()) => tracing::info!("cluster-version" = shown, "cluster version is updated"),
+        Ok(()) => tracing::info!("cluster-version" = short_version, "cluster version is updated"),
         Err(error) => {
             tracing::warn!(error = error.status().1, "failed to update cluster version");
         }
@@ -115,7 +115,7 @@ pub(crate) async fn watch_downgrade(config: &Config, proposer: Proposer<'_>) {
 
 /// Returns whether every member runs the target version of the downgrade.
 fn all_members_have(versions: Vec<(u64, Option<Version>)>, target: Version) -> bool {
-    let mut all = true;
+    let mut all_match = true;
     for (id, version) in versions {
         let Some(version) = version else { return false };
         if version.without_patch() != target.without_patch() {
@@ -125,8 +125,8 @@ fn all_members_have(versions: Vec<(u64, Option<Version>)>, target: Version) -> b
                 "target-version" = %target,
                 "remotes server has mismatching etcd version"
             );
-            all = false;
+            all_match = false;
         }
     }
-    all
+    all_match
 }

@@ -77,10 +77,10 @@ pub(super) async fn renew_at_leader(
             StatusCode::NOT_FOUND => RenewLeasesResponse::default(),
             _ => return LeaderResponse::Retry,
         };
-        let takes_batches = response.is_batch || !response.others.is_empty();
-        let times = std::iter::once(response.ttl).chain(response.others).take(ids.len());
-        let renewed = times.map(|ttl| (ttl != UNCERTAIN).then_some(ttl)).collect();
-        LeaderResponse::Done(Ok(ForwardedRenewals { renewed, supports_batches: takes_batches }))
+        let supports_batches = response.is_batch || !response.others.is_empty();
+        let ttls = std::iter::once(response.ttl).chain(response.others).take(ids.len());
+        let renewed = ttls.map(|ttl| (ttl != UNCERTAIN).then_some(ttl)).collect();
+        LeaderResponse::Done(Ok(ForwardedRenewals { renewed, supports_batches }))
     })
     .await
 }
@@ -108,9 +108,9 @@ pub async fn handle(
     } else {
         let ids: Vec<i64> = std::iter::once(id).chain(others).collect();
         let renewed = local::renew(member, &ids).await.map_err(refusal)?;
-        let mut times = renewed.into_iter().map(|ttl| ttl.unwrap_or(UNCERTAIN));
-        response.ttl = times.next().unwrap_or_default();
-        response.others = times.collect();
+        let mut ttls = renewed.into_iter().map(|ttl| ttl.unwrap_or(UNCERTAIN));
+        response.ttl = ttls.next().unwrap_or_default();
+        response.others = ttls.collect();
     }
     Ok(response.encode_to_vec())
 }

@@ -26,10 +26,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// [`Error::Stopped`].
 pub async fn renew(member: &MemberState, ids: &[i64]) -> Result<Vec<RenewedTtl>, Error> {
     let mut with_checkpoint = Vec::new();
-    for part in ids.chunks(CHECKPOINTS_PER_PROPOSAL) {
+    for chunk in ids.chunks(CHECKPOINTS_PER_PROPOSAL) {
         let mut lessor = lock_lessor(&member.leases).await;
         let now = member.lifecycle.now();
-        for id in part {
+        for id in chunk {
             match lessor.renew(*id, now) {
                 Ok(renewed) if renewed.clear_checkpoint => with_checkpoint.push(*id),
                 Err(RenewError::NotPrimary) => return Err(Error::NotLeader),
@@ -37,16 +37,16 @@ pub async fn renew(member: &MemberState, ids: &[i64]) -> Result<Vec<RenewedTtl>,
             }
         }
     }
-    for part in with_checkpoint.chunks(CHECKPOINTS_PER_PROPOSAL) {
-        clear_checkpoints(&member.raft, part);
+    for chunk in with_checkpoint.chunks(CHECKPOINTS_PER_PROPOSAL) {
+        clear_checkpoints(&member.raft, chunk);
     }
     // A former leader must not confirm that a lease still exists.
-    let changing = member.reads.confirm_leader().await?;
+    let changing_leases = member.reads.confirm_leader().await?;
     // The TTL in the response counts from now, so renew the leases again after the confirmation.
     let mut lessor = lock_lessor(&member.leases).await;
     let renew = |id: &i64| {
         let renewed = renew_confirmed(&member.lifecycle, &member.metrics, &mut lessor, *id)?;
-        Ok(renewed.filter(|_| changing.binary_search(id).is_err()))
+        Ok(renewed.filter(|_| changing_leases.binary_search(id).is_err()))
     };
     ids.iter().map(renew).collect()
 }

@@ -23,24 +23,28 @@ use crate::state::member::MemberState;
 /// Time between two pulses of a thread.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// No pulse is suspended while a lease is due within this time. Expiry limits are never this far in the future.
-const NEAR: Duration = EXPIRY_PASS_INTERVAL.saturating_add(INTERVAL.saturating_mul(5));
+const DUE_SOON: Duration = EXPIRY_PASS_INTERVAL.saturating_add(INTERVAL.saturating_mul(5));
 
-/// Runs the pulse of network thread `number`, and never returns.
-pub async fn run(member: Arc<MemberState>, number: usize) {
-    pulse(&member.leases, &member.lifecycle, number, false, None).await;
+/// Runs the pulse of network thread `thread_index`, and never returns.
+pub async fn run(member: Arc<MemberState>, thread_index: usize) {
+    pulse(&member.leases, &member.lifecycle, thread_index, false, None).await;
 }
 
 /// Like [`run`], but suspends the pulse while no lease is close to expiry. Another thread must call [`run`].
-pub async fn run_on_demand(member: Arc<MemberState>, number: usize) {
+pub async fn run_on_demand(member: Arc<MemberState>, thread_index: usize) {
     let mut last = None;
     loop {
         // A thread that wakes late has not read its connections yet. Its first pulse therefore reuses the expiry limit
         // that was set by the thread that woke it.
-        last = pulse(&member.leases, &member.lifecycle, number, true, last).await.woken.await.ok();
+        last = pulse(&member.leases, &member.lifecycle, thread_index, true, last)
+            .await
+            .woken
+            .await
+            .ok();
     }
 }
 
-struct Rest {
+struct Parked {
     /// Resumes the pulse. The value is the time to use as the thread's last pulse.
     woken: oneshot::Receiver<Duration>,
 }
@@ -48,10 +52,10 @@ struct Rest {
 async fn pulse(
     leases: &Leases,
     lifecycle: &Lifecycle,
-    number: usize,
-    may_rest: bool,
+    thread_index: usize,
+    may_park: bool,
     mut last: Option<Duration>,
-) -> Rest {
+) -> Parked {
     loop {
         let now = lifecycle.now();
         let has_leases = {
@@ -61,22 +65,22 @@ async fn pulse(
             // The thread has read every renewal that arrived before its previous pulse, which will be two intervals old
             // at the next pulse. The third interval is slack, so that a slightly late timer does not delay expiry.
             let mut limits = leases.expiry_limits.lock();
-            limits[number] = has_leases.then(|| last.unwrap_or(now) + 3 * INTERVAL);
-            let mut resting = leases.resting_pulses.lock();
-            if has_leases && lessor.next_due().is_some_and(|due| due <= now + NEAR) {
-                for (other, wake) in resting.drain(..) {
-                    limits[other] = wake.send(last.unwrap_or(now)).ok().and(limits[number]);
+            limits[thread_index] = has_leases.then(|| last.unwrap_or(now) + 3 * INTERVAL);
+            let mut parked = leases.parked_pulses.lock();
+            if has_leases && lessor.next_due().is_some_and(|due| due <= now + DUE_SOON) {
+                for (other, wake) in parked.drain(..) {
+                    limits[other] = wake.send(last.unwrap_or(now)).ok().and(limits[thread_index]);
                 }
-            } else if may_rest {
+            } else if may_park {
                 let (wake, woken) = oneshot::channel();
-                resting.push((number, wake));
-                limits[number] = None;
-                return Rest { woken };
+                parked.push((thread_index, wake));
+                limits[thread_index] = None;
+                return Parked { woken };
             }
             // Set a limit even without leases, because a lease may be granted and the process paused before the next
             // pulse.
-            let idle = now + EXPIRY_PASS_INTERVAL + 3 * INTERVAL;
-            lessor.set_expiry_limit(limits.iter().flatten().min().copied().or(Some(idle)));
+            let idle_limit = now + EXPIRY_PASS_INTERVAL + 3 * INTERVAL;
+            lessor.set_expiry_limit(limits.iter().flatten().min().copied().or(Some(idle_limit)));
             has_leases
         };
         last = has_leases.then_some(now);

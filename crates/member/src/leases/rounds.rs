@@ -34,10 +34,11 @@ pub(super) fn submit(
     } else {
         queue.waiting.extend(renewals);
     }
-    let (batch, rounds) = limits(&member.raft, &queue);
-    let wanted = queue.waiting.len().div_ceil(batch).min(rounds.saturating_sub(queue.tasks));
-    queue.tasks += wanted;
-    for _ in 0..wanted {
+    let (batch_max, rounds_max) = limits(&member.raft, &queue);
+    let new_tasks =
+        queue.waiting.len().div_ceil(batch_max).min(rounds_max.saturating_sub(queue.tasks));
+    queue.tasks += new_tasks;
+    for _ in 0..new_tasks {
         tokio::task::spawn_local(run(Arc::clone(member)));
     }
 }
@@ -56,12 +57,13 @@ async fn run(member: Arc<MemberState>) {
         // Give a renewal a full attempt even if it has waited long in the queue.
         let deadline = batch[0].deadline.max(Instant::now() + member.config.election_timeout);
         // The deadline that a renewal would have if it arrived now.
-        let latest = Instant::now() + member.config.request_timeout();
+        let latest_deadline = Instant::now() + member.config.request_timeout();
         let result = round(&member, &ids, deadline).await;
         if let (Ok(_), &[id]) = (&result, &ids[..]) {
             // Older renewals of this lease may have been requeued by a round in which the leader renewed only the first
             // lease of the batch. This result completes them too.
-            let is_older = |renewal: &Renewal| renewal.id == id && renewal.deadline <= latest;
+            let is_older =
+                |renewal: &Renewal| renewal.id == id && renewal.deadline <= latest_deadline;
             batch.extend(member.leases.renewals.lock().take(is_older));
         }
         let mut batch = batch.into_iter();
@@ -76,13 +78,13 @@ async fn run(member: Arc<MemberState>) {
                 submit(&member, batch, true);
             }
             Err(error) => {
-                let is_over =
+                let must_fail =
                     |renewal: &Renewal| renewal.deadline <= deadline || error == Error::Stopped;
-                let (failed, left): (Vec<_>, Vec<_>) = batch.partition(is_over);
+                let (failed, to_retry): (Vec<_>, Vec<_>) = batch.partition(must_fail);
                 for renewal in failed {
                     let _ = renewal.results.send((renewal.number, Err(error)));
                 }
-                submit(&member, left.into_iter(), true);
+                submit(&member, to_retry.into_iter(), true);
             }
         }
     }
@@ -92,12 +94,12 @@ async fn run(member: Arc<MemberState>) {
 /// calling task must exit.
 fn next_batch(leases: &Leases, raft: &RaftHandle) -> Option<(Vec<i64>, Vec<Renewal>)> {
     let mut queue = leases.renewals.lock();
-    let (most, _) = limits(raft, &queue);
+    let (batch_max, _) = limits(raft, &queue);
     let waiting = std::iter::from_fn(|| queue.waiting.pop_front());
     let mut batch: Vec<_> =
-        waiting.filter(|renewal| !renewal.results.is_closed()).take(most).collect();
+        waiting.filter(|renewal| !renewal.results.is_closed()).take(batch_max).collect();
     let ids: Vec<i64> = batch.iter().map(|renewal| renewal.id).collect();
-    if most == 1 {
+    if batch_max == 1 {
         // Clients resend a renewal until they get a response. With one round per duplicate, the queue would keep
         // growing.
         batch.extend(queue.take(|renewal| ids.contains(&renewal.id)));

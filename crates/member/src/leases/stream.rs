@@ -87,7 +87,7 @@ impl PendingRenewal {
     /// Returns when this renewal must be handled even if earlier ones are still pending.
     fn due(&self) -> Option<Instant> {
         match self.state {
-            State::Uncertain(again) => Some(again),
+            State::Uncertain(retry_at) => Some(retry_at),
             State::Renewed { ttl: ttl @ 1.., .. } => {
                 self.arrived.checked_add(Duration::from_secs(ttl.unsigned_abs()) / 5)
             }
@@ -122,14 +122,14 @@ impl Renewals {
     pub fn add(&mut self, ids: &[i64]) {
         let member = Arc::clone(&self.member);
         let arrived = Instant::now();
-        let from = self.waiting.len();
+        let first_new = self.waiting.len();
         let revision = member.reader.current_revision();
-        let is_alone = member.raft.status.is_sole_leader.load(Ordering::Acquire);
+        let is_sole_leader = member.raft.status.is_sole_leader.load(Ordering::Acquire);
         let mut lessor = member.raft.is_leader().then(|| member.leases.lessor.lock());
         for id in ids {
             let renewed = match &mut lessor {
                 // No other member can become the leader, so no confirmation round is needed.
-                Some(lessor) if is_alone => {
+                Some(lessor) if is_sole_leader => {
                     local::renew_confirmed(&member.lifecycle, &member.metrics, lessor, *id)
                         .ok()
                         .flatten()
@@ -153,8 +153,8 @@ impl Renewals {
             }
         }
         drop(lessor);
-        let is_open = |at: &usize| matches!(self.waiting[*at].state, State::InRound);
-        self.submit((from..self.waiting.len()).filter(is_open), false);
+        let is_in_round = |index: &usize| matches!(self.waiting[*index].state, State::InRound);
+        self.submit((first_new..self.waiting.len()).filter(is_in_round), false);
     }
 
     /// Continues with the run that follows a restart. Renewals without a result are submitted again, which is safe
@@ -163,14 +163,14 @@ impl Renewals {
         self.member = member;
         // Close the channel, so that no late result of the previous run arrives.
         (self.sender, self.results) = unbounded_channel();
-        let mut again = Vec::new();
+        let mut to_retry = Vec::new();
         for (index, renewal) in self.waiting.iter_mut().enumerate() {
             if matches!(renewal.state, State::InRound | State::Failed(_)) {
                 renewal.state = State::InRound;
-                again.push(index);
+                to_retry.push(index);
             }
         }
-        self.submit(again.into_iter(), true);
+        self.submit(to_retry.into_iter(), true);
     }
 
     /// Waits for the next responses, and appends them to `responses`. This method is cancel safe.
@@ -216,11 +216,11 @@ impl Renewals {
 
     /// Collects the responses that are ready at `now`, and retries stale or uncertain renewals.
     fn take_responses(&mut self, now: Instant, responses: &mut Vec<Renewed>) {
-        let stale = STALE_AFTER.max(self.member.config.heartbeat_interval);
+        let stale_after = STALE_AFTER.max(self.member.config.heartbeat_interval);
         let mut is_first_stale = false;
         while let Some(&PendingRenewal { id, revision, state, .. }) = self.waiting.front() {
             match state {
-                State::Renewed { ttl: 1.., at } if now - at > stale => {
+                State::Renewed { ttl: 1.., at } if now - at > stale_after => {
                     is_first_stale = true;
                     break;
                 }
@@ -237,14 +237,14 @@ impl Renewals {
         if !is_first_stale && self.due.is_none_or(|due| due > now) {
             return;
         }
-        let mut again = Vec::new();
+        let mut to_retry = Vec::new();
         for (index, renewal) in self.waiting.iter_mut().enumerate() {
             let is_due = renewal.due().is_some_and(|due| due <= now);
             match renewal.state {
                 // Retry all stale results in the same round. With one round per result, the leases would expire before
                 // all results were refreshed.
                 State::Renewed { ttl: 1.., at }
-                    if now - at > stale && (is_due || is_first_stale) => {}
+                    if now - at > stale_after && (is_due || is_first_stale) => {}
                 State::Uncertain(_) if is_due => {}
                 State::Renewed { ttl, .. } if is_due => {
                     responses.push(Renewed { id: renewal.id, ttl, revision: renewal.revision });
@@ -255,10 +255,10 @@ impl Renewals {
                 _ => continue,
             }
             renewal.state = State::InRound;
-            again.push(index);
+            to_retry.push(index);
         }
         self.due = self.waiting.iter().filter_map(PendingRenewal::due).min();
-        self.submit(again.into_iter(), true);
+        self.submit(to_retry.into_iter(), true);
     }
 
     /// Submits the renewals at these positions for the next round.

@@ -43,7 +43,7 @@ pub struct Lifecycle {
     phase: Sender<Phase>,
     failure: OnceLock<Failure>,
     /// The time until which the last message from a leader counts as evidence that this member will be published soon.
-    joins_until: Mutex<Duration>,
+    joining_until: Mutex<Duration>,
     /// Whether gRPC clients may use this member before it is published.
     is_visible: Sender<bool>,
     /// Threads for one-off jobs. Shutdown waits for them.
@@ -57,7 +57,7 @@ impl Lifecycle {
             unix_start,
             phase: Sender::new(Phase::Starting.next(Transition::Opened)),
             failure: OnceLock::new(),
-            joins_until: Mutex::default(),
+            joining_until: Mutex::default(),
             is_visible: Sender::new(false),
             threads: Threads::default(),
         }
@@ -106,7 +106,7 @@ impl Lifecycle {
     /// Waits for a phase that satisfies `matches`.
     pub async fn wait_for(&self, matches: impl Fn(Phase) -> bool) -> Phase {
         let mut phase = self.subscribe();
-        *phase.wait_for(|phase| matches(*phase)).await.expect("self has the sender")
+        *phase.wait_for(|phase| matches(*phase)).await.expect("the lifecycle owns the sender")
     }
 
     pub async fn published(&self) {
@@ -115,12 +115,12 @@ impl Lifecycle {
 
     /// Called for a leader's heartbeat, and for each chunk of its snapshot.
     pub(crate) fn record_leader_contact(&self) {
-        *self.joins_until.lock() = self.now() + LEADER_SILENCE_MAX;
+        *self.joining_until.lock() = self.now() + LEADER_SILENCE_MAX;
     }
 
     /// Returns whether a leader has sent a message within the last few seconds.
-    pub(crate) fn hears_leader(&self) -> bool {
-        *self.joins_until.lock() > self.now()
+    pub(crate) fn has_leader_contact(&self) -> bool {
+        *self.joining_until.lock() > self.now()
     }
 
     pub(crate) fn set_visible(&self, is_visible: bool) {
@@ -142,17 +142,17 @@ impl Lifecycle {
         self.wait_for_visibility(false).await;
     }
 
-    async fn wait_for_visibility(&self, wanted: bool) {
+    async fn wait_for_visibility(&self, expected: bool) {
         let mut is_visible = self.is_visible.subscribe();
         // Waiting cannot fail, because `self` owns the sender.
-        let _ = is_visible.wait_for(|is_visible| *is_visible == wanted).await;
+        let _ = is_visible.wait_for(|is_visible| *is_visible == expected).await;
     }
 
     /// Waits until the member is published. Gives up after `timeout`, which is extended while the member catches up
     /// with a leader.
     pub async fn wait_while_joining(&self, mut timeout: Duration) {
         while !timeout.is_zero() && tokio::time::timeout(timeout, self.published()).await.is_err() {
-            timeout = self.joins_until.lock().saturating_sub(self.now());
+            timeout = self.joining_until.lock().saturating_sub(self.now());
         }
     }
 

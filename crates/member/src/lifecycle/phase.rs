@@ -107,10 +107,10 @@ impl Phase {
             (_, Opened) if is_standby => Self::CatchingUp,
             (Self::CatchingUp | Self::Impaired(_), Published) => self.with(Unpublished, false),
             (Self::CatchingUp, Set(Unpublished, true)) => self.with(Unpublished, true),
-            (Self::Serving | Self::Impaired(_), Set(impairment, holds))
+            (Self::Serving | Self::Impaired(_), Set(impairment, is_set))
                 if impairment != Unpublished =>
             {
-                self.with(impairment, holds)
+                self.with(impairment, is_set)
             }
             // Any other stop reason leads to a faster shutdown, so it overrides a requested stop.
             (_, Stop(reason))
@@ -122,9 +122,9 @@ impl Phase {
         }
     }
 
-    fn with(self, impairment: Impairment, holds: bool) -> Self {
+    fn with(self, impairment: Impairment, is_set: bool) -> Self {
         let others = self.impairments().0 & !(1 << impairment as u8);
-        match others | (u8::from(holds) << impairment as u8) {
+        match others | (u8::from(is_set) << impairment as u8) {
             0 => Self::Serving,
             bits => Self::Impaired(Impairments(bits)),
         }
@@ -162,7 +162,7 @@ impl Phase {
         self.lacks_quorum()
             || [Impairment::Unpublished, Impairment::Behind, Impairment::Recovering]
                 .iter()
-                .any(|one| self.has(*one))
+                .any(|impairment| self.has(*impairment))
     }
 
     /// Returns whether peers can end this phase without an operator's help.

@@ -61,13 +61,13 @@ impl TimerQueue {
 
 /// Runs this thread's timer and never returns. Deadlines on the thread fire only while this runs.
 pub async fn run() {
-    let earlier = WAITING.with_borrow(|waiting| Rc::clone(&waiting.rearmed));
+    let rearmed = WAITING.with_borrow(|waiting| Rc::clone(&waiting.rearmed));
     loop {
         match WAITING.with_borrow(|waiting| waiting.armed) {
-            None => earlier.notified().await,
+            None => rearmed.notified().await,
             // Wake up when the deadline passes or an earlier deadline is registered. The code below then checks which
             // deadlines have expired.
-            Some(armed) => drop(tokio::time::timeout_at(armed, earlier.notified()).await),
+            Some(armed) => drop(tokio::time::timeout_at(armed, rearmed.notified()).await),
         }
         let now = Instant::now();
         // Call the wakers after releasing the `RefCell` borrow, because they may run code that borrows the queue again.
@@ -119,7 +119,7 @@ impl Entry {
     fn wait(&mut self, deadline: Instant, waker: &Waker) {
         WAITING.with_borrow_mut(|waiting| {
             match self.0.and_then(|key| waiting.wakers.get_mut(&key)) {
-                Some(known) => known.clone_from(waker),
+                Some(registered) => registered.clone_from(waker),
                 None => self.0 = Some(waiting.register(deadline, waker)),
             }
         });
@@ -148,7 +148,7 @@ mod tests {
     /// Runs `test` and the timer on one thread. The clock is paused, and advances only while both are waiting.
     fn with_timer(test: impl Future<Output = ()>) {
         let mut builder = tokio::runtime::Builder::new_current_thread();
-        let runtime = builder.enable_time().start_paused(true).build().expect("a runtime");
+        let runtime = builder.enable_time().start_paused(true).build().expect("the runtime builds");
         let local = tokio::task::LocalSet::new();
         local.spawn_local(run());
         local.block_on(&runtime, test);
@@ -173,15 +173,18 @@ mod tests {
     #[test]
     fn futures_time_out_at_their_deadlines_in_any_registration_order() {
         with_timer(async {
-            let begun = Instant::now();
+            let started = Instant::now();
             let wait = |millis| async move {
-                let end = with_deadline(after(millis), pending::<()>()).await;
-                (end, begun.elapsed().as_millis() as u64)
+                let result = with_deadline(after(millis), pending::<()>()).await;
+                (result, started.elapsed().as_millis() as u64)
             };
             let (late, soon, same) = tokio::join!(wait(700), wait(50), wait(50));
-            for ((end, at), millis) in [(late, 700), (soon, 50), (same, 50)] {
-                assert_eq!(end, Err(Elapsed));
-                assert!((millis..millis + 5).contains(&at), "{at} ms, want {millis}");
+            for ((result, elapsed_ms), millis) in [(late, 700), (soon, 50), (same, 50)] {
+                assert_eq!(result, Err(Elapsed));
+                assert!(
+                    (millis..millis + 5).contains(&elapsed_ms),
+                    "{elapsed_ms} ms, want {millis}"
+                );
             }
             assert_eq!(waiting(), 0);
         });
@@ -208,7 +211,7 @@ mod tests {
                 assert_eq!(waiting(), 2);
                 drop(dropped);
                 assert_eq!(waiting(), 1);
-                sender.send(5).expect("waits");
+                sender.send(5).expect("the receiver is alive");
             });
             assert_eq!(response, Ok(Ok(5)));
             assert_eq!(waiting(), 0);

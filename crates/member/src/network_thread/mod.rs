@@ -73,9 +73,9 @@ impl Mailbox {
     /// Waits until this member has applied all writes that were acknowledged before the call.
     ///
     /// # Errors
-    /// [`Error::Timeout`] after `wait`, [`Error::Stopped`].
-    pub(crate) async fn read_index(&self, wait: Duration) -> Result<(), Error> {
-        let shared_read = self.shared_read(wait);
+    /// [`Error::Timeout`] after `timeout`, [`Error::Stopped`].
+    pub(crate) async fn read_index(&self, timeout: Duration) -> Result<(), Error> {
+        let shared_read = self.shared_read(timeout);
         spans::read_index();
         loop {
             let done = shared_read.done.notified();
@@ -87,7 +87,7 @@ impl Mailbox {
         }
     }
 
-    fn shared_read(&self, wait: Duration) -> Arc<SharedRead> {
+    fn shared_read(&self, timeout: Duration) -> Arc<SharedRead> {
         let mut outgoing = self.outgoing.lock();
         if let Some(shared_read) = &outgoing.shared_read {
             return Arc::clone(shared_read);
@@ -97,7 +97,7 @@ impl Mailbox {
         let shared_read = Arc::clone(outgoing.shared_read.insert(Arc::default()));
         let read = Arc::clone(&shared_read);
         tokio::task::spawn_local(async move {
-            let response = tokio::time::timeout(wait, receiver).await;
+            let response = tokio::time::timeout(timeout, receiver).await;
             let response =
                 response.map_or(Err(Error::Timeout), |sent| sent.map_err(|_| Error::Stopped));
             read.response.get_or_init(|| response);
@@ -148,13 +148,14 @@ mod tests {
 
     #[test]
     fn events_from_tasks_ready_together_form_one_batch() {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().build().expect("the runtime builds");
         let local = LocalSet::new();
         let inbox = Rc::new(Inbox::new());
         let mailbox = Rc::new(Mailbox::default());
-        let to = Rc::clone(&inbox);
-        let from = Rc::clone(&mailbox);
-        local.spawn_local(async move { from.send_events(&to).await });
+        let task_inbox = Rc::clone(&inbox);
+        let task_mailbox = Rc::clone(&mailbox);
+        local.spawn_local(async move { task_mailbox.send_events(&task_inbox).await });
         for _ in 0..3 {
             let mailbox = Rc::clone(&mailbox);
             local.spawn_local(async move { mailbox.send(Event::Wake) });

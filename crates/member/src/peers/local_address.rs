@@ -15,15 +15,15 @@ pub fn local_address(config: &Config) -> Option<IpAddr> {
         return None;
     }
     let urls = &config.advertise_peer_urls;
-    let found = urls.iter().find_map(|url| routable_ip(url));
-    match found {
+    let local_ip = urls.iter().find_map(|url| routable_ip(url));
+    match local_ip {
         Some(address) => tracing::info!(LocalAddr = %address, "setting member local address"),
         None => tracing::warn!(
             "advertise-peer-urls" = ?urls,
             "unable to set a member local address due to lack of suitable local addresses"
         ),
     }
-    found
+    local_ip
 }
 
 /// Returns the IP address in a URL, or `None` for a host name, a loopback address or an unspecified address.
@@ -31,8 +31,8 @@ fn routable_ip(url: &str) -> Option<IpAddr> {
     let url: http::Uri = url.parse().ok()?;
     let host = url.host()?.trim_start_matches('[').trim_end_matches(']');
     let address: IpAddr = host.parse().ok()?;
-    let plain = address.to_canonical();
-    (!plain.is_loopback() && !plain.is_unspecified()).then_some(address)
+    let canonical = address.to_canonical();
+    (!canonical.is_loopback() && !canonical.is_unspecified()).then_some(address)
 }
 
 #[cfg(test)]

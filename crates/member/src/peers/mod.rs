@@ -68,12 +68,12 @@ pub fn accepts_history(member: &MemberState, from: u64, header: &str, peer_urls:
     if is_removed || !member.config.has(Gate::SelfRepair) {
         return true;
     }
-    let other = serde_json::from_str(header).unwrap_or_default();
-    let is_forked = member.identity.history().contradicts(&other);
+    let peer_history = serde_json::from_str(header).unwrap_or_default();
+    let is_forked = member.identity.history().contradicts(&peer_history);
     if is_forked && !is_member {
         member.repair.unknown_peers.add(peer_urls);
     } else if !is_forked && is_member {
-        member.repair.forks.on_connected(from, other, &member.repair.history.lock());
+        member.repair.forks.on_connected(from, peer_history, &member.repair.history.lock());
         if !header.is_empty() {
             member.repair.peer_connected.notify_one();
         }
@@ -133,8 +133,8 @@ struct TransportEvents {
 impl TransportEvents {
     /// Puts a message into the inbox, if there is space.
     fn enqueue(&self, message: Message) -> Result<(), MessageRefused> {
-        let gone = || MessageRefused::Other(STOPPING.to_owned());
-        let member = self.member.upgrade().ok_or_else(gone)?;
+        let stopping_error = || MessageRefused::Other(STOPPING.to_owned());
+        let member = self.member.upgrade().ok_or_else(stopping_error)?;
         receive(&member.raft, &member.peers, message)
     }
 
@@ -193,9 +193,9 @@ impl Raft for TransportEvents {
 
     /// Stops the member, unless the report comes from a learner. A learner may see the removal before any voter does,
     /// and the voters then still need this member's vote.
-    fn report_removed(&self, by: u64) {
+    fn report_removed(&self, reporter: u64) {
         if let Some(state) = self.member.upgrade()
-            && state.cluster.read().members.get(&by).is_none_or(|member| !member.is_learner)
+            && state.cluster.read().members.get(&reporter).is_none_or(|member| !member.is_learner)
         {
             state.lifecycle.stop_as_removed();
             self.notify(Event::Wake);
@@ -234,11 +234,11 @@ pub enum NetworkSetup {
 }
 
 impl NetworkSetup {
-    /// Creates the network for the local member `own`. No peer is dialed before [`connect`].
+    /// Creates the network for the local member `caller`. No peer is dialed before [`connect`].
     pub(crate) fn open(
         self,
         config: &Config,
-        own: Caller,
+        caller: Caller,
         member: &Weak<MemberState>,
     ) -> Result<Box<dyn Network>, StartError> {
         let (dialer, runtime) = match self {
@@ -246,8 +246,8 @@ impl NetworkSetup {
             Self::Other(network) => return Ok(network),
         };
         let transport = TransportConfig {
-            id: own.member_id,
-            cluster_id: own.cluster_id,
+            id: caller.member_id,
+            cluster_id: caller.cluster_id,
             urls: config.advertise_peer_urls.clone(),
             version: etched_cluster::version::ETCD_VERSION,
             dialer,
@@ -278,8 +278,8 @@ pub fn connect(cluster: &SharedCluster, peers: &PeerHandles, member_id: u64, rem
 }
 
 /// Transfers leadership to member `to`, and waits until that member is the leader. Returns false if this takes longer
-/// than `wait`.
-pub async fn transfer_leadership(member: &MemberState, to: u64, wait: Duration) -> bool {
+/// than `timeout`.
+pub async fn transfer_leadership(member: &MemberState, to: u64, timeout: Duration) -> bool {
     let from = member.raft.leader().map_or(0, MemberId::get);
     let began = tokio::time::Instant::now();
     tracing::info!(
@@ -289,7 +289,7 @@ pub async fn transfer_leadership(member: &MemberState, to: u64, wait: Duration) 
         "leadership transfer starting"
     );
     member.raft.inbox.push(Event::Transfer(to));
-    if !member.raft.wait_for_leader(began + wait, |leader| leader == MemberId::new(to)).await {
+    if !member.raft.wait_for_leader(began + timeout, |leader| leader == MemberId::new(to)).await {
         return false;
     }
     member.metrics.events.observe_transfer(clock::now());

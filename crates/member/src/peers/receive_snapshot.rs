@@ -78,29 +78,30 @@ pub async fn receive(
     v2_store: Bytes,
     mut database: SnapshotBody,
 ) -> io::Result<()> {
-    let (pieces, taken) = mpsc::channel(CHANNEL_CAPACITY);
-    let (done, kept) = oneshot::channel();
+    let (chunk_sender, chunk_receiver) = mpsc::channel(CHANNEL_CAPACITY);
+    let (result_sender, result) = oneshot::channel();
     let member_state = Arc::clone(member);
     let are_rows = database.are_rows();
     let work = move || {
         // Cancel the build if the leader disconnects. The leader resends the snapshot, so two threads would otherwise
         // build the same store.
-        let goes_on = || !done.is_closed() && !member_state.store.flush.is_stopping();
+        let should_continue =
+            || !result_sender.is_closed() && !member_state.store.flush.is_stopping();
         let pins = &member_state.store.pins;
         let disk = &PinnedDisk(pins.clone());
         let open = &|path: &Path, options| Storage::open_for_server(pins, path, options);
-        let builder = StoreBuilder { disk, open, should_continue: &goes_on };
-        let incoming = IncomingSnapshot { are_rows, chunks: taken };
+        let builder = StoreBuilder { disk, open, should_continue: &should_continue };
+        let incoming = IncomingSnapshot { are_rows, chunks: chunk_receiver };
         let began = Instant::now();
-        let announced = &member_state.peers.received;
+        let snapshots = &member_state.peers.received;
         let directory = snapshot_dir(&member_state.config);
         let written =
-            builder.build_with_v2_store(announced, &directory, &mark, &v2_store, incoming);
-        let is_there = written.is_ok();
-        if is_there {
+            builder.build_with_v2_store(snapshots, &directory, &mark, &v2_store, incoming);
+        let is_saved = written.is_ok();
+        if is_saved {
             received::observe_save(began.elapsed());
         }
-        if done.send(written).is_err() && is_there {
+        if result_sender.send(written).is_err() && is_saved {
             // The leader has closed the connection, so raft will not receive a snapshot message for this store.
             member_state.peers.received.discard(
                 disk,
@@ -110,16 +111,16 @@ pub async fn receive(
         }
     };
     member.lifecycle.threads.spawn("received", work)?;
-    let gone = || io::Error::from(io::ErrorKind::BrokenPipe);
-    while let Some(piece) = database.chunk().await? {
+    let broken_pipe = || io::Error::from(io::ErrorKind::BrokenPipe);
+    while let Some(chunk) = database.chunk().await? {
         member.lifecycle.record_leader_contact();
-        if pieces.send(Some(piece)).await.is_err() {
+        if chunk_sender.send(Some(chunk)).await.is_err() {
             break;
         }
     }
     // Without this end marker, the thread treats the snapshot as incomplete.
-    let _ = pieces.send(None).await;
-    kept.await.map_err(|_| gone())?
+    let _ = chunk_sender.send(None).await;
+    result.await.map_err(|_| broken_pipe())?
 }
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -153,18 +154,18 @@ impl<D: Disk> StoreBuilder<'_, D> {
     /// The snapshot is incomplete or invalid, or the store cannot be written.
     pub fn build(
         &self,
-        announced: &ReceivedSnapshots,
+        snapshots: &ReceivedSnapshots,
         directory: &Path,
         mark: &SnapshotMark,
         incoming: IncomingSnapshot,
     ) -> io::Result<()> {
-        self.build_with_v2_store(announced, directory, mark, &[], incoming)
+        self.build_with_v2_store(snapshots, directory, mark, &[], incoming)
     }
 
     /// Like [`Self::build`], but also takes the data of the snapshot message, in which etcd 3.5 stores the membership.
     fn build_with_v2_store(
         &self,
-        announced: &ReceivedSnapshots,
+        snapshots: &ReceivedSnapshots,
         directory: &Path,
         mark: &SnapshotMark,
         v2_store: &[u8],
@@ -172,27 +173,27 @@ impl<D: Disk> StoreBuilder<'_, D> {
     ) -> io::Result<()> {
         // Two snapshots can be in progress at once: a leader that resends a snapshot has abandoned the first transfer,
         // but this member may not have noticed yet.
-        static RECEIPTS: AtomicU64 = AtomicU64::new(0);
-        let receipt = RECEIPTS.fetch_add(1, Ordering::Relaxed);
-        let database = directory.join(format!("{TEMP_PREFIX}{:016x}.{receipt}", mark.index));
+        static NEXT_SEQUENCE: AtomicU64 = AtomicU64::new(0);
+        let sequence = NEXT_SEQUENCE.fetch_add(1, Ordering::Relaxed);
+        let database = directory.join(format!("{TEMP_PREFIX}{:016x}.{sequence}", mark.index));
         let store = database.with_added_extension("store");
         // Complete the store before passing the message to raft. Once the WAL contains the snapshot mark, startup fails
         // without this store.
-        let made = self
+        let built = self
             .fill(incoming, &database, &store, mark, v2_store)
             .map_err(io::Error::other)
-            .and_then(|known| announced.add(self.disk, mark.index, &store, directory, known));
+            .and_then(|prepared| snapshots.add(self.disk, mark.index, &store, directory, prepared));
         let _ = self.disk.remove(&database);
-        if made.is_err() {
+        if built.is_err() {
             // A new store uses the extension `.new` until its tables are created.
             for path in [&store, &store.with_added_extension("new")] {
                 let _ = self.disk.remove(path);
             }
-            return made;
+            return built;
         }
         let synced = self.disk.sync_dir(directory);
         if synced.is_err() {
-            announced.discard(self.disk, mark.index, directory);
+            snapshots.discard(self.disk, mark.index, directory);
         }
         synced
     }
@@ -236,25 +237,25 @@ impl<D: Disk> StoreBuilder<'_, D> {
         fill: impl FnOnce(&mut Import<'_, '_>) -> Result<(), ImportError>,
     ) -> Result<Option<PreparedIndex>, BoxError> {
         let began = Instant::now();
-        let last = Cell::new(began);
+        let commit_started = Cell::new(began);
         let mut indexing = Some(IndexLoader::default());
         let sums = BlockChecksums::default();
         let options = Options { checksums: Some(sums.clone()), ..import::options() };
         let (storage, _) = (self.open)(store, options).map_err(ImportError::from)?;
-        let kept = if members.is_some() { Members::Replaced } else { Members::Kept };
-        import::fill(Some(&storage), kept, &mut indexing, &mut |_| (), |import| {
+        let member_source = if members.is_some() { Members::Replaced } else { Members::Kept };
+        import::fill(Some(&storage), member_source, &mut indexing, &mut |_| (), |import| {
             fill(import)?;
             import.commit.rows.extend(members.into_iter().flat_map(Cluster::member_rows));
             import.commit.applied = Applied { index: mark.index, term: mark.term };
             check_position(import.source_applied, import.commit.applied)?;
             import.commit.conf_state.clone_from(&mark.conf_state);
-            last.set(Instant::now());
+            commit_started.set(Instant::now());
             import.commit(Durability::Checkpoint)
         })?;
-        received::observe_sync(last.get().elapsed());
+        received::observe_sync(commit_started.get().elapsed());
         check_rows(|table| storage.rows(table)).map_err(|reason| match reason {
             // The full error message would refer to the live store instead of the snapshot.
-            TakeOverError::Rows(what) => what,
+            TakeOverError::Rows(message) => message,
             reason => reason.to_string(),
         })?;
         tracing::info!(took = ?began.elapsed(), "built the database from a received snapshot");
@@ -271,12 +272,12 @@ fn check_position(database: Applied, message: Applied) -> Result<(), ImportError
     if database == message {
         return Ok(());
     }
-    let what = format!(
+    let reason = format!(
         "the database is at index {} of term {}, but its snapshot message specifies index {} of term {}: waiting for \
          another snapshot from the leader",
         database.index, database.term, message.index, message.term
     );
-    Err(etched_bolt::Error::Io(io::Error::new(io::ErrorKind::InvalidData, what)).into())
+    Err(etched_bolt::Error::Io(io::Error::new(io::ErrorKind::InvalidData, reason)).into())
 }
 
 /// A database source whose reads fail once the snapshot is canceled.
@@ -305,9 +306,9 @@ fn stopping() -> io::Error {
 fn write_to_file<D: Disk>(disk: &D, path: &Path, mut incoming: IncomingSnapshot) -> io::Result<()> {
     let file = disk.open(path, OpenMode::Create)?;
     let mut offset = 0;
-    while let Some(piece) = incoming.next_chunk()? {
-        file.write_at(offset, &piece)?;
-        offset += piece.len() as u64;
+    while let Some(chunk) = incoming.next_chunk()? {
+        file.write_at(offset, &chunk)?;
+        offset += chunk.len() as u64;
     }
     Ok(())
 }
@@ -362,17 +363,17 @@ fn install_with<D: Disk>(
         move |source| StartError::Io { action, source }
     };
     let names = disk.list(directory).map_err(failed("list"))?;
-    let found: Vec<&String> = names.iter().filter(|name| is_received(name)).collect();
-    if found.is_empty() || !etched_wal::exists(disk, &paths.wal)? {
+    let received_files: Vec<&String> = names.iter().filter(|name| is_received(name)).collect();
+    if received_files.is_empty() || !etched_wal::exists(disk, &paths.wal)? {
         return Ok(None);
     }
     let marks = etched_wal::valid_snapshots(disk, &paths.wal)?;
     let newest = marks.into_iter().max_by_key(|mark| mark.index);
-    let wanted = newest.filter(|mark| {
+    let to_install = newest.filter(|mark| {
         let name = format!("{:016x}{SUFFIX}", mark.index);
-        mark.index > applied.index && found.iter().any(|found| **found == name)
+        mark.index > applied.index && received_files.iter().any(|file| **file == name)
     });
-    if let Some(mark) = &wanted {
+    if let Some(mark) = &to_install {
         // The mark must be on disk before the store is replaced. Otherwise a power failure could keep the new store and
         // lose its mark.
         etched_wal::make_durable(disk, &paths.wal)?;
@@ -381,14 +382,14 @@ fn install_with<D: Disk>(
         hit(Failpoint::RaftAfterApplySnap);
         disk.sync_dir(directory).map_err(failed("sync"))?;
     }
-    for name in found {
+    for name in received_files {
         // If a removal fails, the next startup retries it.
         let _ = disk.remove(&directory.join(name));
     }
-    if wanted.is_some() {
+    if to_install.is_some() {
         hit(Failpoint::RaftAfterWalRelease);
     }
-    Ok(wanted.map(|mark| mark.index))
+    Ok(to_install.map(|mark| mark.index))
 }
 
 /// Whether a file belongs to a received snapshot, complete or not.

@@ -77,9 +77,9 @@ impl SnapshotSender {
 
 /// Returns the index, term and membership of `view`.
 pub fn mark(view: &View) -> SnapshotMark {
-    let at = view.applied();
+    let applied = view.applied();
     let conf_state = view.conf_state().cloned();
-    SnapshotMark { index: at.index, term: at.term, conf_state }
+    SnapshotMark { index: applied.index, term: applied.term, conf_state }
 }
 
 /// Whether a message announces a snapshot.
@@ -89,10 +89,10 @@ pub(crate) fn is_snapshot(message: &Message) -> bool {
 
 /// The position of the snapshot that a message announces.
 pub fn announced_mark(message: &Message) -> Option<SnapshotMark> {
-    let at = message.snapshot.as_ref()?.metadata.as_ref()?;
-    let index = at.index.unwrap_or_default();
-    let term = at.term.unwrap_or_default();
-    Some(SnapshotMark { index, term, conf_state: at.conf_state.clone() })
+    let metadata = message.snapshot.as_ref()?.metadata.as_ref()?;
+    let index = metadata.index.unwrap_or_default();
+    let term = metadata.term.unwrap_or_default();
+    Some(SnapshotMark { index, term, conf_state: metadata.conf_state.clone() })
 }
 
 /// Encodes the snapshot and passes it to the transport. Runs on a dedicated thread.
@@ -105,16 +105,16 @@ pub(super) fn send(
 ) {
     etched_system::lower_priority();
     let (to, Some(transport)) = (message.to(), peers.transport()) else { return };
-    let mut parts: Option<mpsc::Sender<io::Result<Bytes>>> = None;
-    let gone = || io::Error::from(io::ErrorKind::BrokenPipe);
+    let mut chunk_sender: Option<mpsc::Sender<io::Result<Bytes>>> = None;
+    let broken_pipe = || io::Error::from(io::ErrorKind::BrokenPipe);
     let should_continue = || !store.flush.is_stopping();
     let written = Cluster::restore(|table| Ok(view.rows(table)?)).and_then(|cluster| {
         message.snapshot.get_or_insert_default().data = Some(v2store::encode(&cluster));
         let begin = |size| {
             let (sender, chunks) = mpsc::channel(CHANNEL_CAPACITY);
-            parts = Some(sender.clone());
+            chunk_sender = Some(sender.clone());
             transport.send_snapshot(message, SnapshotSource { size, chunks });
-            move |part: Vec<u8>| sender.blocking_send(Ok(part.into())).map_err(|_| gone())
+            move |chunk: Vec<u8>| sender.blocking_send(Ok(chunk.into())).map_err(|_| broken_pipe())
         };
         match transport.accepts_rows(to) {
             true => rows::write(view, &should_continue, begin(None)),
@@ -123,7 +123,7 @@ pub(super) fn send(
     });
     let Err(error) = written else { return };
     tracing::warn!("remote-peer-id" = %format!("{to:x}"), error = %error, "failed to create a snapshot");
-    match parts {
+    match chunk_sender {
         // The receiver must not mistake the partial data for a complete snapshot.
         Some(sender) => drop(sender.blocking_send(Err(io::Error::other(error.to_string())))),
         None => raft.inbox.push(Event::SnapshotSent(to, false)),

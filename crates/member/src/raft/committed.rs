@@ -31,7 +31,7 @@ impl<D: Disk> RaftThread<D> {
             self.update_status();
             crate::store::database::removals::append(&mut self.committed, entries);
         }
-        let waited = self.committed.len();
+        let queued_before = self.committed.len();
         // Stop while a snapshot is being installed, because its membership is newer than any pending change.
         while !self.committed.is_empty() && !self.node.is_installing() {
             let is_request = |entry: &&Entry| entry.kind == EntryKind::Normal;
@@ -57,7 +57,7 @@ impl<D: Disk> RaftThread<D> {
             self.committed.last().is_none_or(|last| last.index == self.last_committed),
             "an entry overtook a membership change"
         );
-        Ok(self.committed.len() < waited)
+        Ok(self.committed.len() < queued_before)
     }
 
     fn apply_requests(&self, entries: Vec<Entry>) -> Result<(), Fatal> {
@@ -71,8 +71,8 @@ impl<D: Disk> RaftThread<D> {
     fn apply_conf_change(&mut self, entry: &Entry) -> Result<(), Fatal> {
         let change = conf_change::decode(entry)?;
         let node = &mut self.node;
-        let in_raft = || node.apply_conf_change(&change);
-        let result = self.apply.lock().apply.apply_conf_change(entry, &change, in_raft)?;
+        let apply_in_raft = || node.apply_conf_change(&change);
+        let result = self.apply.lock().apply.apply_conf_change(entry, &change, apply_in_raft)?;
         // Update the status now. Reads must see that this is no longer a single-member cluster before a new member can
         // acknowledge a write.
         self.update_status();
@@ -80,10 +80,10 @@ impl<D: Disk> RaftThread<D> {
         // compaction in progress.
         self.apply.push(Job::Sweep);
         match &result {
-            Ok((done, _)) if entry.index <= self.member.raft.replayed => {
-                report::without_logging(|| self.update_connections(done));
+            Ok((applied_change, _)) if entry.index <= self.member.raft.replayed => {
+                report::without_logging(|| self.update_connections(applied_change));
             }
-            Ok((done, _)) => self.update_connections(done),
+            Ok((applied_change, _)) => self.update_connections(applied_change),
             Err(_) => {}
         }
         if self.is_own_removal(&change) && result.is_ok() {
@@ -103,33 +103,42 @@ impl<D: Disk> RaftThread<D> {
         if (stored, applied) == (self.stored, self.applied) {
             return;
         }
-        assert!(stored <= applied, "the file has entry {stored}, which is not applied");
+        assert!(stored <= applied, "entry {stored} is stored but not applied");
         assert!(
             (self.applied..=self.last_committed).contains(&applied),
             "entry {applied} is applied after {}, with {} committed",
             self.applied,
             self.last_committed
         );
-        debug_assert!(stored >= self.stored, "the file went back from {} to {stored}", self.stored);
+        debug_assert!(
+            stored >= self.stored,
+            "the stored index decreased from {} to {stored}",
+            self.stored
+        );
         if applied > self.applied {
             self.waits.on_applied();
         }
-        let is_stored = stored != self.stored;
-        self.wants_commit &= !is_stored;
+        let has_stored_more = stored != self.stored;
+        self.wants_commit &= !has_stored_more;
         self.stored = stored;
         self.applied = applied;
         self.node.set_stored(stored);
-        if is_stored {
-            let worth = usize::try_from(2 * self.member.store.live_bytes())
+        if has_stored_more {
+            let useful_bytes = usize::try_from(2 * self.member.store.live_bytes())
                 .unwrap_or(usize::MAX)
                 .max(BACKLOG_BYTES_MIN);
-            self.node.set_backlog_bytes_max(self.member.config.backlog_bytes_max().min(worth));
+            self.node
+                .set_backlog_bytes_max(self.member.config.backlog_bytes_max().min(useful_bytes));
         }
         self.node.applied(applied);
         // A leader retains every entry that is not in the database file yet. Request a commit to stay within the
         // configured limit.
-        let keeps_more = applied - stored > self.member.config.snapshot_catch_up_entries as u64;
-        if keeps_more && self.node.is_leader() && !self.node.is_sole_leader() && !self.wants_commit
+        let exceeds_catch_up =
+            applied - stored > self.member.config.snapshot_catch_up_entries as u64;
+        if exceeds_catch_up
+            && self.node.is_leader()
+            && !self.node.is_sole_leader()
+            && !self.wants_commit
         {
             self.wants_commit = true;
             self.member.store.flush.commit_soon();

@@ -61,8 +61,9 @@ impl<D: Disk> RaftThread<D> {
     pub(super) fn tick_impairments(&mut self) {
         let member = &self.member;
         let waits = &mut self.waits;
-        let count = |wait: &mut Duration, goes_on: bool| {
-            *wait = if goes_on { *wait + member.config.heartbeat_interval } else { Duration::ZERO };
+        let update_wait = |wait: &mut Duration, is_waiting: bool| {
+            *wait =
+                if is_waiting { *wait + member.config.heartbeat_interval } else { Duration::ZERO };
         };
         let is_probing = waits.confirmation >= member.config.election_timeout / 2;
         let needs_leader = is_probing
@@ -71,11 +72,11 @@ impl<D: Disk> RaftThread<D> {
             || self.reads.next_attempt().is_some()
             || member.leases.renewals.lock().tasks > 0;
         let is_follower = ![0, member.member_id].contains(&self.node.leader());
-        count(&mut waits.leader, self.node.leader() == 0);
-        count(&mut waits.confirmation, is_follower && needs_leader);
-        count(&mut waits.appended, self.applied < self.node.last_index());
+        update_wait(&mut waits.leader, self.node.leader() == 0);
+        update_wait(&mut waits.confirmation, is_follower && needs_leader);
+        update_wait(&mut waits.appended, self.applied < self.node.last_index());
         let is_behind = self.applied < self.node.commit().max(waits.read_index);
-        count(&mut waits.committed, is_behind && !self.node.is_sole_voter());
+        update_wait(&mut waits.committed, is_behind && !self.node.is_sole_voter());
         waits.ticks += 1;
         if (is_probing || waits.recovers_at == u64::MAX) && waits.ticks.is_multiple_of(PROBE_TICKS)
         {
@@ -93,27 +94,27 @@ impl<D: Disk> RaftThread<D> {
         }
         let config = &self.member.config;
         let lifecycle = &self.member.lifecycle;
-        let election = config.election_timeout;
-        let is_electing = self.waits.leader >= 3 * election / 2;
+        let election_timeout = config.election_timeout;
+        let is_electing = self.waits.leader >= 3 * election_timeout / 2;
         // A follower gives up on a silent leader within two election timeouts.
-        let is_cut_off = self.waits.confirmation >= CUT_OFF_MIN.max(2 * election);
-        let is_behind = self.waits.committed >= election;
+        let is_cut_off = self.waits.confirmation >= CUT_OFF_MIN.max(2 * election_timeout);
+        let is_behind = self.waits.committed >= election_timeout;
         if self.node.is_sole_voter() {
             self.waits.recovers_at = 0;
         } else if (is_electing || is_cut_off || is_behind) && lifecycle.is_published() {
             self.waits.recovers_at = u64::MAX;
         }
-        for (impairment, holds) in [
+        for (impairment, is_set) in [
             // etcd ends the streams that require a leader after two to three election timeouts.
-            (Impairment::NoLeader, self.waits.leader >= 3 * election),
+            (Impairment::NoLeader, self.waits.leader >= 3 * election_timeout),
             (Impairment::Stalled, self.waits.appended >= config.request_timeout()),
             (Impairment::Electing, is_electing),
             (Impairment::CutOff, is_cut_off),
             (Impairment::Behind, is_behind),
             (Impairment::Recovering, self.applied < self.waits.recovers_at),
         ] {
-            self.waits.needs_update |= holds;
-            let has_begun = lifecycle.advance(Transition::Set(impairment, holds)) && holds;
+            self.waits.needs_update |= is_set;
+            let has_begun = lifecycle.advance(Transition::Set(impairment, is_set)) && is_set;
             if has_begun && !matches!(impairment, Impairment::NoLeader | Impairment::Recovering) {
                 tracing::warn!(
                     "applied-index" = self.applied,

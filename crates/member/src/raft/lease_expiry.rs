@@ -49,8 +49,8 @@ impl<D: Disk> RaftThread<D> {
     pub(super) fn propose_due_leases(&mut self, now: Instant) -> Duration {
         // A leader that may be losing leadership proposes nothing, because its entries would be forwarded to the new
         // leader.
-        let leads = self.node.is_leader() && self.leadership_check.is_none();
-        if !leads || self.node.is_transferring_leadership() || self.is_behind() {
+        let is_leader = self.node.is_leader() && self.leadership_check.is_none();
+        if !is_leader || self.node.is_transferring_leadership() || self.is_behind() {
             return EXPIRY_PASS_INTERVAL;
         }
         if !self.forwarded.is_empty() {
@@ -78,11 +78,11 @@ impl<D: Disk> RaftThread<D> {
     ///
     /// A new leader starts without a delay, because it resets all leases to their full TTL.
     pub(super) fn delay_lease_expiry(&mut self, now: Instant) {
-        let (before, since) = self.expiry.delay;
-        let left = before.saturating_sub(now.saturating_duration_since(since) / 2);
-        let waits = self.node.disk_wait_time().max(self.reads.oldest_renewal_age(now));
-        let delay = if self.node.is_leader() { left.max(waits) } else { Duration::ZERO };
-        if delay != before {
+        let (previous, since) = self.expiry.delay;
+        let decayed = previous.saturating_sub(now.saturating_duration_since(since) / 2);
+        let longest_wait = self.node.disk_wait_time().max(self.reads.oldest_renewal_age(now));
+        let delay = if self.node.is_leader() { decayed.max(longest_wait) } else { Duration::ZERO };
+        if delay != previous {
             let Some(mut lessor) = self.member.leases.lessor.try_lock_for(LESSOR_LOCK_TIMEOUT)
             else {
                 return;
@@ -113,9 +113,9 @@ impl<D: Disk> RaftThread<D> {
         let has_more = lessor.has_more_expired();
         self.retain_revocable(&mut expired, &lessor);
         drop(lessor);
-        let replaced =
+        let regranted =
             expiry::regranted_leases(self.unapplied().filter(|data| !self.is_forbidden(data)));
-        for id in expired.into_iter().filter(|id| !replaced.contains(id)) {
+        for id in expired.into_iter().filter(|id| !regranted.contains(id)) {
             member.metrics.lease_expired.inc();
             let revoke = pb::LeaseRevokeRequest { id }.encode_to_vec();
             let id = member.raft.ids.next();
@@ -137,20 +137,20 @@ impl<D: Disk> RaftThread<D> {
         if space >= lease_reserve(lessor) {
             return;
         }
-        let (before, index) = self.expiry.unstored;
-        let before = if index > self.stored { before } else { 0 };
+        let (used_before, index) = self.expiry.unstored;
+        let used_before = if index > self.stored { used_before } else { 0 };
         let space = space.max(GUARANTEED_TOMBSTONE_BYTES);
         let count = expired.len();
-        let mut taken = before;
+        let mut used_bytes = used_before;
         expired.retain(|id| {
             let bytes: u64 = lessor.keys_of(*id).map(|key| tombstone_bytes(key.len())).sum();
-            let fits = taken + bytes <= space;
-            taken += if fits { bytes } else { 0 };
+            let fits = used_bytes + bytes <= space;
+            used_bytes += if fits { bytes } else { 0 };
             fits
         });
-        if taken > before {
+        if used_bytes > used_before {
             let proposed = (self.next_batch.len() + expired.len()) as u64;
-            self.expiry.unstored = (taken, self.node.last_index() + proposed);
+            self.expiry.unstored = (used_bytes, self.node.last_index() + proposed);
         }
         if expired.len() < count {
             tracing::warn!(
@@ -203,8 +203,8 @@ impl<D: Disk> RaftThread<D> {
         let has_more = due.len() == etched_lease::CHECKPOINTS_PER_PROPOSAL;
         // Unlike in `revoke_expired`, forbidden revocations are not filtered out. Skipping a checkpoint can only extend
         // a lease.
-        let replaced = expiry::regranted_leases(self.unapplied());
-        for skipped in due.extract_if(.., |due| replaced.contains(&due.id)) {
+        let regranted = expiry::regranted_leases(self.unapplied());
+        for skipped in due.extract_if(.., |due| regranted.contains(&due.id)) {
             lessor.skip_checkpoint(skipped.id, now);
         }
         drop(lessor);
@@ -233,7 +233,7 @@ mod tests {
 
     async fn propose(member: &MemberState, kind: RequestKind, request: impl prost::Message) {
         let outcome = member.proposals.submit(NoCredentials, kind, &request.encode_to_vec()).await;
-        outcome.expect("a working disk").result.expect("applied");
+        outcome.expect("the disk works").result.expect("the request is applied");
     }
 
     async fn grant(member: &MemberState, id: i64, ttl: i64) {
@@ -247,27 +247,38 @@ mod tests {
     }
 
     /// The remaining seconds of a lease on the leader.
-    fn left(member: &MemberState, id: i64) -> i64 {
+    fn remaining_seconds(member: &MemberState, id: i64) -> i64 {
         let lease = member.leases.lessor.lock().time_to_live(id, member.lifecycle.now(), false);
-        lease.expect("a lease").remaining.expect("a leader")
+        lease.expect("the lease exists").remaining.expect("the lessor is primary")
     }
 
     #[test]
     fn lease_checkpoint_survives_restart_without_the_gate_until_a_renewal() {
         let disk = SimDisk::new();
-        let member = || testing::start_as(&disk, testing::config()).expect("a member");
+        let member = || testing::start_as(&disk, testing::config()).expect("the member starts");
         testing::with_member(member(), async |state, _| {
             grant(&state, 7, 600).await;
             checkpoint(&state, 7, 100).await;
             checkpoint(&state, 8, 100).await;
-            assert!(left(&state, 7) > 500, "it counts from the next promotion on");
+            assert!(
+                remaining_seconds(&state, 7) > 500,
+                "a checkpoint takes effect at the next promotion"
+            );
         });
         testing::with_member(member(), async |state, _| {
-            assert!((1..=101).contains(&left(&state, 7)), "{}", left(&state, 7));
+            assert!(
+                (1..=101).contains(&remaining_seconds(&state, 7)),
+                "{}",
+                remaining_seconds(&state, 7)
+            );
             assert_eq!(renew_one(&state, 7).await, Ok(600));
         });
         testing::with_member(member(), async |state, _| {
-            assert!(left(&state, 7) > 500, "what a client was told holds: {}", left(&state, 7));
+            assert!(
+                remaining_seconds(&state, 7) > 500,
+                "the renewal survives a restart: {}",
+                remaining_seconds(&state, 7)
+            );
         });
     }
 
@@ -281,7 +292,7 @@ mod tests {
             ..testing::config()
         };
         let disk = SimDisk::new();
-        let member = || testing::start_as(&disk, config.clone()).expect("a member");
+        let member = || testing::start_as(&disk, config.clone()).expect("the member starts");
         testing::with_member(member(), async |state, _| {
             grant(&state, 7, 600).await;
             let applied = || state.raft.status.applied.load(Ordering::Acquire);
@@ -289,7 +300,7 @@ mod tests {
             let mut puts = 0;
             let began = Instant::now();
             while applied() <= before + puts {
-                assert!(began.elapsed() < Duration::from_secs(60), "nothing is recorded");
+                assert!(began.elapsed() < Duration::from_secs(60), "no checkpoint was proposed");
                 puts += 1;
                 propose(
                     &state,
@@ -301,7 +312,7 @@ mod tests {
             let mut lessor = state.leases.lessor.lock();
             lessor.promote(state.lifecycle.now(), Duration::ZERO);
             drop(lessor);
-            assert!(left(&state, 7) < 599, "{}", left(&state, 7));
+            assert!(remaining_seconds(&state, 7) < 599, "{}", remaining_seconds(&state, 7));
         });
     }
 }

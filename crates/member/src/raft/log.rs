@@ -132,8 +132,8 @@ impl<D: Disk> Log<D> {
 
     /// Returns how many bytes of proposals currently fit into the WAL. Unlimited unless the disk is full.
     pub(super) fn batch_bytes_max(&self) -> usize {
-        let most = self.shared_log.batch_bytes_max.load(Ordering::Relaxed);
-        most.saturating_sub(self.shared_log.waiting_bytes.load(Ordering::Relaxed))
+        let bytes_max = self.shared_log.batch_bytes_max.load(Ordering::Relaxed);
+        bytes_max.saturating_sub(self.shared_log.waiting_bytes.load(Ordering::Relaxed))
     }
 
     /// Returns whether another proposal fits. If nothing is queued, even the largest proposal fits.
@@ -182,9 +182,9 @@ impl<D: Disk> Log<D> {
     /// Whether the log thread has something to do.
     #[cfg(any(test, feature = "testing"))]
     pub(super) fn has_work(&self) -> bool {
-        let retries = || self.shared_log.writer.lock().next_reserve <= clock::now();
+        let is_retry_due = || self.shared_log.writer.lock().next_reserve <= clock::now();
         !self.shared_log.jobs.is_empty()
-            || self.shared_log.member.store.disk.log_is_full() && retries()
+            || self.shared_log.member.store.disk.log_is_full() && is_retry_due()
     }
 
     /// The index of the last entry or snapshot that has been written.
@@ -261,9 +261,9 @@ impl<D: Disk> SharedLog<D> {
     fn limit_batches(&self, locked: &mut LockedWriter<D>) {
         // Proposals that add data may use half of the remaining space. The other half is for deletions and compactions,
         // which do not wait for space.
-        let half = |left| usize::try_from(left / 2).unwrap_or(usize::MAX);
-        let most = locked.writer().remaining_bytes_if_full().map_or(usize::MAX, half);
-        self.batch_bytes_max.store(most, Ordering::Relaxed);
+        let half = |remaining| usize::try_from(remaining / 2).unwrap_or(usize::MAX);
+        let bytes_max = locked.writer().remaining_bytes_if_full().map_or(usize::MAX, half);
+        self.batch_bytes_max.store(bytes_max, Ordering::Relaxed);
     }
 
     /// Writes all queued appends with one fsync. `jobs` is an empty scratch buffer. Returns false if the log thread
@@ -330,9 +330,9 @@ impl<D: Disk> CheckpointLog for SharedLog<D> {
     }
 
     fn checkpointed(&self, mark: &SnapshotMark) {
-        let alone = self.member.cluster.read().members.len() < 2;
-        let kept = self.member.config.kept_entries(alone);
-        self.with_writer(|locked| locked.writer().checkpointed(mark, kept));
+        let is_single_member = self.member.cluster.read().members.len() < 2;
+        let kept_entries = self.member.config.kept_entries(is_single_member);
+        self.with_writer(|locked| locked.writer().checkpointed(mark, kept_entries));
     }
 
     fn free_space(&self) {
@@ -351,11 +351,11 @@ impl<D: Disk> CheckpointLog for SharedLog<D> {
 
 impl<D: Disk> LockedWriter<D> {
     fn writer(&mut self) -> &mut Writer<D> {
-        self.writer.as_mut().expect("the log is closed last")
+        self.writer.as_mut().expect("the WAL writer is open until shutdown")
     }
 
     fn observe(&mut self, member: &MemberState) {
-        let writer = self.writer.as_mut().expect("the log is closed last");
+        let writer = self.writer.as_mut().expect("the WAL writer is open until shutdown");
         writer.take_times(&mut self.times);
         member.timings.logged(writer.last_index(), &self.times);
         member.raft.status.wal_bytes.store(writer.bytes(), Ordering::Relaxed);
@@ -371,11 +371,11 @@ impl<D: Disk> LockedWriter<D> {
             return;
         }
         let largest = self.largest;
-        let failed = self.writer().reserve(largest).err();
-        let is_full = matches!(&failed, Some(Error::Wal(error)) if error.is_disk_full());
-        member.metrics.is_wal_blocked.store(failed.is_some() && !is_full, Ordering::Relaxed);
+        let failure = self.writer().reserve(largest).err();
+        let is_full = matches!(&failure, Some(Error::Wal(error)) if error.is_disk_full());
+        member.metrics.is_wal_blocked.store(failure.is_some() && !is_full, Ordering::Relaxed);
         let became_full = member.store.disk.set_log_full(is_full);
-        if let Some(error) = failed {
+        if let Some(error) = failure {
             self.next_reserve = now + RESERVE_RETRY_INTERVAL;
             if !is_full {
                 tracing::error!(error = %error, "cannot preallocate the next WAL segment; retrying");
@@ -486,7 +486,7 @@ mod tests {
         assert_eq!(
             *lines.lock(),
             ["WARN message=slow fdatasync took=1.5s expected-duration=1s "],
-            "two that add up to a slow one are none"
+            "each sync is compared with the limit separately"
         );
     }
 }

@@ -72,7 +72,7 @@ impl<D: Disk> RaftThread<D> {
             return;
         }
         self.reads.leader_changed(crate::state::clock::now());
-        for batch in self.waiters.bound().chunk_by(|one, other| one.0 == other.0) {
+        for batch in self.waiters.bound().chunk_by(|a, b| a.0 == b.0) {
             self.node.forward(batch[0].0, batch.iter().map(|(.., data)| data.clone()));
         }
     }

@@ -281,23 +281,20 @@ impl<D: Disk> RaftThread<D> {
             Event::Connected(id) => self.on_connected(id),
             Event::Probed(id, took) => self.node.report_probe(id, took),
             Event::Resign(to) => self.resign(to),
-            Event::SnapshotSent(id, arrived) => self.node.report_snapshot(id, arrived),
+            Event::SnapshotSent(id, is_delivered) => self.node.report_snapshot(id, is_delivered),
             Event::Transfer(to) => self.node.transfer_leader(to),
             Event::Flushed(upto) => self.apply.push(Job::Flushed(upto)),
             Event::HashDone => self.apply.push(Job::Sweep),
             Event::Persisted(number) => self.node.persisted(number),
             Event::Failed(error) => return Err(*error),
             Event::RecordsRemoved(waiters) => {
-                let answered = waiters.len();
+                let count = waiters.len();
                 for waiter in waiters {
                     self.respond(waiter, Ok(ApplyResponse::Done));
                 }
                 let awaited = &self.member.raft.status.removals_awaited;
-                let before = awaited.fetch_sub(answered, Ordering::Relaxed);
-                debug_assert!(
-                    before >= answered,
-                    "apply counts each waiter before it hands it over"
-                );
+                let before = awaited.fetch_sub(count, Ordering::Relaxed);
+                debug_assert!(before >= count, "apply counts each waiter before it queues it");
             }
             Event::Wake => {}
             Event::Stop => self.stopping = true,
@@ -350,14 +347,15 @@ impl<D: Disk> RaftThread<D> {
 
     /// Answers reads and renewals whose round was confirmed at `index`.
     fn complete_reads(&self, index: u64, readers: Vec<Reader>) {
-        let mut changing = None;
+        let mut changing_leases = None;
         for reader in readers {
             match reader {
                 Reader::Read(read) => self.waiters.add_read(index, read, &self.member.raft.status),
                 Reader::Renewal(renewal, _) => {
-                    let changing = changing.get_or_insert_with(|| self.changing_leases(index));
+                    let changing_leases =
+                        changing_leases.get_or_insert_with(|| self.changing_leases(index));
                     // The receiver may have been dropped.
-                    let _ = renewal.send(changing.clone());
+                    let _ = renewal.send(changing_leases.clone());
                 }
             }
         }
@@ -383,15 +381,15 @@ impl<D: Disk> RaftThread<D> {
 
     fn on_soft_state(&mut self, soft_state: SoftState) {
         let status = &self.member.raft.status;
-        let before = self.member.raft.leader();
+        let previous_leader = self.member.raft.leader();
         let leader = MemberId::new(soft_state.leader);
-        if leader.is_none() && before.is_some() {
+        if leader.is_none() && previous_leader.is_some() {
             status
                 .leaderless_since
                 .store(self.member.lifecycle.now().as_nanos() as u64, Ordering::Release);
         }
         status.leader.store(soft_state.leader, Ordering::Release);
-        if leader.is_some() && leader != before {
+        if leader.is_some() && leader != previous_leader {
             self.reads.leader_changed(clock::now());
             self.waits.on_new_leader();
             self.store_stall = StoreStall::new(clock::now());
@@ -401,12 +399,12 @@ impl<D: Disk> RaftThread<D> {
             self.member.metrics.leader_changes.inc();
             self.member.metrics.events.observe_leader(self.node.term(), clock::now());
         }
-        self.report_leader(before, leader);
+        self.report_leader(previous_leader, leader);
         // A new leader begins to expire leases later, when it has applied the first entry of its term.
         let term = if soft_state.role == Role::Leader { self.node.term() } else { 0 };
         status.after_failover.store(self.node.was_failover(), Ordering::Release);
-        let led_in = status.leading_term.swap(term, Ordering::AcqRel);
-        if term == 0 && led_in != 0 {
+        let previous_term = status.leading_term.swap(term, Ordering::AcqRel);
+        if term == 0 && previous_term != 0 {
             self.leadership_check = None;
             self.member.leases.lessor.lock().demote();
             // Wake the clients that are waiting for a lease revocation, so that they query the new leader.
@@ -415,21 +413,21 @@ impl<D: Disk> RaftThread<D> {
         self.member.raft.leader_changed.notify_waiters();
     }
 
-    fn report_leader(&self, before: Option<MemberId>, now: Option<MemberId>) {
-        let own = self.member.member_id;
+    fn report_leader(&self, previous: Option<MemberId>, current: Option<MemberId>) {
+        let local_id = self.member.member_id;
         let term = self.node.term();
-        match (before, now) {
+        match (previous, current) {
             (None, None) => {}
-            (Some(before), Some(now)) if before == now => {}
-            (None, Some(now)) => {
-                tracing::info!(target: "raft", "raft.node: {own:x} elected leader {now:x} at term {term}");
+            (Some(previous), Some(current)) if previous == current => {}
+            (None, Some(current)) => {
+                tracing::info!(target: "raft", "raft.node: {local_id:x} elected leader {current:x} at term {term}");
             }
-            (Some(before), None) => {
-                tracing::info!(target: "raft", "raft.node: {own:x} lost leader {before:x} at term {term}");
+            (Some(previous), None) => {
+                tracing::info!(target: "raft", "raft.node: {local_id:x} lost leader {previous:x} at term {term}");
             }
-            (Some(before), Some(now)) => tracing::info!(
+            (Some(previous), Some(current)) => tracing::info!(
                 target: "raft",
-                "raft.node: {own:x} changed leader from {before:x} to {now:x} at term {term}"
+                "raft.node: {local_id:x} changed leader from {previous:x} to {current:x} at term {term}"
             ),
         }
     }
@@ -442,11 +440,11 @@ impl<D: Disk> RaftThread<D> {
         );
         debug_assert!(
             status.term.load(Ordering::Relaxed) <= self.node.term(),
-            "the term went back"
+            "the term decreased"
         );
         debug_assert!(
             status.commit.load(Ordering::Relaxed) <= self.node.commit(),
-            "the commit index went back"
+            "the commit index decreased"
         );
         status.term.store(self.node.term(), Ordering::Release);
         status.commit.store(self.node.commit(), Ordering::Release);
@@ -481,20 +479,20 @@ impl<D: Disk> RaftThread<D> {
     /// Returns the time at which the raft thread must run again even if no event arrives, or `None` if no work is
     /// scheduled.
     fn next_deadline(&self) -> Option<Instant> {
-        let is_alone = self.node.syncs_inline();
+        let syncs_inline = self.node.syncs_inline();
         let waits_for_apply =
             !self.committed.is_empty() || self.has_proposals() || self.awaits_later_term();
-        if waits_for_apply && !is_alone {
+        if waits_for_apply && !syncs_inline {
             self.apply.request_wake();
         }
         let applied = self.member.raft.status.applied.load(Ordering::Acquire);
-        let has_lost =
+        let has_lost_proposals =
             self.awaits_later_term() && self.node.term_of(applied) > Some(self.applied_term);
-        if waits_for_apply && applied != self.applied || has_lost || self.can_propose() {
+        if waits_for_apply && applied != self.applied || has_lost_proposals || self.can_propose() {
             return Some(clock::now());
         }
         let tick = (!self.node.is_sole_leader()).then_some(self.next_tick);
-        let (expiry, sweep) = if is_alone {
+        let (expiry, sweep) = if syncs_inline {
             let due = self
                 .member
                 .leases

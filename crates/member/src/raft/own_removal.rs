@@ -41,14 +41,14 @@ impl<D: Disk> RaftThread<D> {
 
     /// Stops a removed member once another member has confirmed the removal, or after a timeout.
     pub(super) fn finish_own_removal(&mut self) {
-        let is_known = self.member.lifecycle.phase().stop_reason() == Some(StopReason::Removed);
+        let is_confirmed = self.member.lifecycle.phase().stop_reason() == Some(StopReason::Removed);
         let limit = CONFIRMATION_TIMEOUT.max(3 * self.member.config.election_timeout);
         let is_overdue = self.own_removal.applied_at.is_some_and(|at| clock::since(at) >= limit);
-        if !is_known && !is_overdue {
+        if !is_confirmed && !is_overdue {
             self.own_removal.request_ids.retain(|id| self.waiters.contains(*id));
             return;
         }
-        if !is_known {
+        if !is_confirmed {
             tracing::warn!(
                 "this member was removed, but no other member has confirmed the removal; exiting anyway"
             );

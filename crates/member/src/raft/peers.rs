@@ -50,9 +50,9 @@ impl<D: Disk> RaftThread<D> {
             }
             MessageType::MsgSnap => {
                 let mark = send_snapshot::announced_mark(&message).unwrap_or_default();
-                let installs = self.node.is_installing();
+                let was_installing = self.node.is_installing();
                 self.step_node(message)?;
-                if installs || !self.node.is_installing() {
+                if was_installing || !self.node.is_installing() {
                     receive_snapshot::discard(&self.member, self.disk.clone(), mark.index);
                 }
             }
@@ -79,7 +79,7 @@ impl<D: Disk> RaftThread<D> {
     fn lost_entries_error(&self, commit: u64, last: u64) -> Fatal {
         let member = &self.member;
         let history = self.member.identity.history();
-        let finding = if history.restored.is_none() {
+        let fault = if history.restored.is_none() {
             let dir = member.config.paths().wal;
             DataFault::OlderCopy(lost_entries::record(
                 &self.disk,
@@ -92,7 +92,7 @@ impl<D: Disk> RaftThread<D> {
             // The local member was just restored and has acknowledged nothing. The peer has not been restored yet.
             DataFault::OtherHistory { history, others: Vec::new() }
         };
-        Fatal::Unfit(member.repair.fault.get_or_init(|| finding).to_string())
+        Fatal::Unfit(member.repair.fault.get_or_init(|| fault).to_string())
     }
 
     fn step_node(&mut self, message: raftpb::Message) -> Result<(), Fatal> {
@@ -103,19 +103,19 @@ impl<D: Disk> RaftThread<D> {
             }
             // These errors are normal after a leader change or a membership change, and the sender retries.
             Err(
-                refused @ (InvalidMessage::UnknownPeer(_)
+                error @ (InvalidMessage::UnknownPeer(_)
                 | InvalidMessage::NotLeader
                 | InvalidMessage::Busy
                 | InvalidMessage::UnsolicitedVote),
-            ) => tracing::debug!(reason = %refused, "ignored a message of another member"),
-            Err(refused) => _ = self.dropped.count(Reason::Invalid(refused)),
+            ) => tracing::debug!(reason = %error, "ignored a message of another member"),
+            Err(error) => _ = self.dropped.count(Reason::Invalid(error)),
         }
         Ok(())
     }
 
     /// Transfers leadership because the local member is leaving.
-    pub(super) fn resign(&mut self, chosen: u64) {
-        let to = self.node.successor(chosen, |id| self.member.peers.active_since(id).is_some());
+    pub(super) fn resign(&mut self, preferred: u64) {
+        let to = self.node.successor(preferred, |id| self.member.peers.active_since(id).is_some());
         self.node.transfer_leader(to);
     }
 
@@ -127,9 +127,9 @@ impl<D: Disk> RaftThread<D> {
             return;
         }
         let since = self.next_tick;
-        let before = self.leadership_check;
+        let previous_check = self.leadership_check;
         if clock::since(since) >= self.member.config.election_timeout / 2 {
-            let since = before.map_or(since, |leadership_check| leadership_check.since);
+            let since = previous_check.map_or(since, |leadership_check| leadership_check.since);
             self.leadership_check =
                 self.node.read_index().map(|round| LeadershipCheck { round, since });
         }
@@ -193,14 +193,14 @@ impl<D: Disk> RaftThread<D> {
         // The process may have been paused since the events were handled.
         self.check_leadership_after_pause();
         let interval = self.member.config.heartbeat_interval;
-        let late = now.saturating_duration_since(self.next_tick);
-        self.member.metrics.tick_delays.observe(now, late);
-        if late > interval && self.node.is_leader() {
+        let delay = now.saturating_duration_since(self.next_tick);
+        self.member.metrics.tick_delays.observe(now, delay);
+        if delay > interval && self.node.is_leader() {
             self.member.metrics.heartbeat_send_failures.inc();
             tracing::warn!(
                 "heartbeat-interval" = ?interval,
                 "expected-duration" = ?(interval * 2),
-                "exceeded-duration" = ?(late - interval),
+                "exceeded-duration" = ?(delay - interval),
                 "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk"
             );
         }
@@ -252,18 +252,18 @@ impl<D: Disk> RaftThread<D> {
 
     /// Updates the peer connections after a membership change.
     pub(super) fn update_connections(&mut self, change: &Change) {
-        let own = self.member.member_id;
+        let local_id = self.member.member_id;
         self.member.raft.update_is_learner(&self.member.cluster.read());
         if let Change::Remove(id) = change {
             self.snapshots.cancel(*id);
         }
         let Some(transport) = self.member.peers.transport() else { return };
         match change {
-            Change::Add(member) if member.id != own => {
+            Change::Add(member) if member.id != local_id => {
                 transport.add_peer(member.id, &member.peer_urls);
             }
-            Change::PeerUrls(id, urls) if *id != own => transport.update_peer(*id, urls),
-            Change::Remove(id) if *id != own => transport.remove_peer(*id),
+            Change::PeerUrls(id, urls) if *id != local_id => transport.update_peer(*id, urls),
+            Change::Remove(id) if *id != local_id => transport.remove_peer(*id),
             _ => {}
         }
     }

@@ -68,9 +68,9 @@ impl<D: Disk> RaftThread<D> {
 
     /// Returns whether [`Self::drain_proposals`] could submit any queued proposal now.
     pub(super) fn can_propose(&self) -> bool {
-        let has_own = !self.waiting.is_empty() && self.has_space_for_data()
+        let has_local = !self.waiting.is_empty() && self.has_space_for_data()
             || self.has_changes() && self.node.accepts_conf_changes();
-        has_own && self.has_leader() && !self.is_behind()
+        has_local && self.has_leader() && !self.is_behind()
             || !self.forwarded.is_empty() && self.accepts_forwarded()
     }
 
@@ -123,14 +123,14 @@ impl<D: Disk> RaftThread<D> {
         self.drop_abandoned();
     }
 
-    /// Moves up to `most` bytes of proposals that add data to the next batch. The first proposal is always moved,
+    /// Moves up to `bytes_max` bytes of proposals that add data to the next batch. The first proposal is always moved,
     /// because space is reserved for it.
-    fn take_waiting(&mut self, most: usize) {
+    fn take_waiting(&mut self, bytes_max: usize) {
         let mut bytes = 0;
         let fits = |(_, data): &&(u64, Bytes)| {
             let is_first = bytes == 0;
             bytes += data.len();
-            is_first || bytes <= most
+            is_first || bytes <= bytes_max
         };
         let count = self.waiting.iter().take_while(fits).count();
         self.next_batch.extend(self.waiting.drain(..count));
@@ -170,10 +170,10 @@ impl<D: Disk> RaftThread<D> {
             let committed = self.node.commit().saturating_sub(self.applied) as usize;
             let bytes: usize = self.node.unapplied().take(committed).map(|data| data.len()).sum();
             // Use the lower limit for entries that are already committed, because dropping them delays no quorum.
-            let times =
+            let factor =
                 if last.index() <= message.commit() { 1 } else { PEER_ENTRIES_MEMORY_FACTOR };
             bytes + self.member.reader.memory_bytes()
-                < flush.disk_capacity_bytes().saturating_mul(times)
+                < flush.disk_capacity_bytes().saturating_mul(factor)
         };
         !self.store_is_behind() && (!flush.has_little_space() || fits())
     }
@@ -182,12 +182,12 @@ impl<D: Disk> RaftThread<D> {
     /// NOSPACE alarm is about to be raised, so apply would reject these proposals anyway, and in the WAL they would use
     /// space that deletions need. Other proposals are not affected.
     fn refuse_new_data(&mut self) {
-        let grows = |data: &Bytes| {
+        let adds_data = |data: &Bytes| {
             let decoded = raft_request::decode(data.clone());
             decoded.is_ok_and(|decoded| decoded.request.as_ref().is_some_and(quota::adds_data))
         };
         for (id, data) in std::mem::take(&mut self.waiting) {
-            if !grows(&data) {
+            if !adds_data(&data) {
                 self.next_batch.push((id, data));
                 continue;
             }
@@ -234,14 +234,14 @@ impl<D: Disk> RaftThread<D> {
     }
 
     fn step_proposal(&mut self, message: raftpb::Message) {
-        let changes = |entry: &raftpb::Entry| entry.r#type() == EntryType::EntryConfChange;
-        if !self.node.accepts_conf_changes() && message.entries.iter().any(changes) {
+        let is_conf_change = |entry: &raftpb::Entry| entry.r#type() == EntryType::EntryConfChange;
+        if !self.node.accepts_conf_changes() && message.entries.iter().any(is_conf_change) {
             let bytes_max = self.member.raft.budgets.held_proposals;
             if !self.forwarded_changes.hold(message, clock::now(), bytes_max) {
                 self.dropped.count(Reason::TooManyHeld);
             }
-        } else if let Err(refused) = self.node.step(message) {
-            self.dropped.count(Reason::Proposal(refused));
+        } else if let Err(error) = self.node.step(message) {
+            self.dropped.count(Reason::Proposal(error));
         }
     }
 

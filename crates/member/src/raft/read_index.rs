@@ -88,9 +88,9 @@ impl PendingReads {
             self.unanswered = None;
             return;
         }
-        let (_, logged) = self.unanswered.get_or_insert((now, now));
-        if now >= *logged + self.retry_after {
-            *logged = now;
+        let (_, logged_at) = self.unanswered.get_or_insert((now, now));
+        if now >= *logged_at + self.retry_after {
+            *logged_at = now;
             tracing::warn!(
                 "sent-request-id" = self.covered.last().map_or(0, |(id, _)| *id),
                 "retry-timeout" = ?self.retry_after,
@@ -160,7 +160,7 @@ mod tests {
         let now = Instant::now();
         let _first = [add(&mut reads), add(&mut reads)];
         reads.begin(now, || Some(1));
-        reads.begin(now, || panic!("nobody waits for a round"));
+        reads.begin(now, || panic!("no read is pending"));
         // This read began later, so the index of the first round may be too old for it.
         let _second = add(&mut reads);
         reads.begin(now, || Some(2));
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn response_to_the_original_or_the_retried_round_confirms_reads() {
-        for answered in [1, 2] {
+        for confirmed_id in [1, 2] {
             let mut reads = PendingReads::new(RETRY);
             let now = Instant::now();
             let _reader = add(&mut reads);
@@ -180,7 +180,7 @@ mod tests {
             assert_eq!(reads.next_attempt(), Some(now + RETRY));
             reads.begin(now + RETRY, || Some(2));
             assert_eq!(reads.next_attempt(), Some(now + 2 * RETRY));
-            assert_eq!(reads.confirm(answered).len(), 1);
+            assert_eq!(reads.confirm(confirmed_id).len(), 1);
             assert_eq!(reads.next_attempt(), None);
         }
     }
@@ -189,11 +189,11 @@ mod tests {
     fn reads_without_a_leader_wait_until_cancelled_or_a_leader_is_elected() {
         let mut reads = PendingReads::new(RETRY);
         let now = Instant::now();
-        let gone = add(&mut reads);
+        let cancelled = add(&mut reads);
         let _waiting = add(&mut reads);
         reads.begin(now, || None);
-        reads.begin(now, || panic!("too early"));
-        drop(gone);
+        reads.begin(now, || panic!("the retry is not due yet"));
+        drop(cancelled);
         reads.begin(now + RETRY, || None);
         assert_eq!(reads.new.len(), 1);
         reads.leader_changed(now + RETRY);
@@ -210,12 +210,12 @@ mod tests {
         let _reader = add(&mut reads);
         reads.begin(now, || Some(1));
         reads.leader_changed(now);
-        let mut is_asked = false;
+        let mut is_requested = false;
         reads.begin(now, || {
-            is_asked = true;
+            is_requested = true;
             Some(2)
         });
-        assert!(is_asked);
+        assert!(is_requested);
         assert_eq!(reads.confirm(2).len(), 1);
     }
 }

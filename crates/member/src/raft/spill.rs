@@ -82,24 +82,24 @@ impl LogSpill {
 
 impl Spill for LogSpill {
     fn push(&mut self, entry: Entry) -> bool {
-        let member = self
+        let shared = self
             .open
             .get_or_insert_with(|| start(self.pins.clone(), self.directory.clone(), entry.index));
-        let mut state = member.state.lock();
+        let mut state = shared.state.lock();
         if state.queued_bytes > self.queued_bytes_max {
             state.fail(&io::Error::other("the disk is slower than the writes"));
         }
         state.queued_bytes += memory_bytes(&entry);
         state.queue.push_back(entry);
         if state.queued_bytes >= CHUNK_BYTES {
-            member.has_work.notify_one();
+            shared.has_work.notify_one();
         }
         !state.is_closed
     }
 
     fn read(&self, index: u64) -> Poll<Option<Vec<Entry>>> {
-        let Some(member) = &self.open else { return Poll::Ready(None) };
-        let mut state = member.state.lock();
+        let Some(shared) = &self.open else { return Poll::Ready(None) };
+        let mut state = shared.state.lock();
         if state.is_closed {
             return Poll::Ready(None);
         }
@@ -111,17 +111,19 @@ impl Spill for LogSpill {
         for next in (position..state.chunks.len()).take(READ_AHEAD_CHUNKS) {
             if state.cached(next).is_none() && !state.wanted.contains(&next) {
                 state.wanted.push_back(next);
-                member.has_work.notify_one();
+                shared.has_work.notify_one();
             }
         }
         let skipped = (index - state.chunks[position].first_index) as usize;
-        state.cached(position).map_or(Poll::Pending, |all| Poll::Ready(Some(all[skipped..].into())))
+        state
+            .cached(position)
+            .map_or(Poll::Pending, |entries| Poll::Ready(Some(entries[skipped..].into())))
     }
 
     fn clear(&mut self) {
-        if let Some(member) = self.open.take() {
-            member.state.lock().close();
-            member.has_work.notify_one();
+        if let Some(shared) = self.open.take() {
+            shared.state.lock().close();
+            shared.has_work.notify_one();
         }
     }
 }
@@ -165,22 +167,22 @@ fn start(pins: PinnedPaths, directory: PathBuf, index: u64) -> Arc<Shared> {
         index,
         "the entries after a snapshot exceed their memory budget; buffering them in a file"
     );
-    let member = Arc::<Shared>::default();
-    let for_thread = Arc::clone(&member);
+    let shared = Arc::<Shared>::default();
+    let thread_shared = Arc::clone(&shared);
     let run = move || {
-        let fail = |error: io::Error| for_thread.state.lock().fail(&error);
+        let fail = |error: io::Error| thread_shared.state.lock().fail(&error);
         if let Ok(file) =
             pins.create_unnamed(&directory.join(format!("entries-{index:x}"))).map_err(fail)
         {
             let free_bytes = || RealDisk.free_bytes(&directory).unwrap_or_default();
-            for_thread.serve(&file, &free_bytes).unwrap_or_else(fail);
+            thread_shared.serve(&file, &free_bytes).unwrap_or_else(fail);
             free_in_steps(&file);
         }
     };
     if let Err(error) = std::thread::Builder::new().name("log-spill".to_owned()).spawn(run) {
-        member.state.lock().fail(&error);
+        shared.state.lock().fail(&error);
     }
-    member
+    shared
 }
 
 impl Shared {
@@ -302,13 +304,13 @@ mod tests {
     /// A spill with the entries 10 to 70, and without a thread.
     fn queued() -> (LogSpill, Arc<Shared>, File) {
         let mut spill = LogSpill::new(PinnedPaths::default(), PathBuf::new(), usize::MAX);
-        let member = Arc::clone(spill.open.get_or_insert_default());
+        let shared = Arc::clone(spill.open.get_or_insert_default());
         assert!((10..=70).all(|index| spill.push(entry(index))));
-        (spill, member, tempfile::tempfile().unwrap())
+        (spill, shared, tempfile::tempfile().unwrap())
     }
 
-    fn write_all(member: &Shared, file: &File) {
-        let mut state = member.state.lock();
+    fn write_all(shared: &Shared, file: &File) {
+        let mut state = shared.state.lock();
         while state.queued_bytes >= CHUNK_BYTES {
             write_next(&mut state, file, &|| u64::MAX).unwrap();
         }
@@ -316,10 +318,10 @@ mod tests {
 
     #[test]
     fn spilled_entries_are_read_back_from_the_file_or_the_queue() {
-        let (spill, member, file) = queued();
-        write_all(&member, &file);
+        let (spill, shared, file) = queued();
+        write_all(&shared, &file);
         assert!(spill.read(10).is_pending() && spill.read(70).is_ready());
-        let thread = std::thread::spawn(move || member.serve(&file, &|| u64::MAX));
+        let thread = std::thread::spawn(move || shared.serve(&file, &|| u64::MAX));
         for index in (10..=70).chain(10..12) {
             let entries = loop {
                 match spill.read(index) {
@@ -336,27 +338,27 @@ mod tests {
 
     #[test]
     fn corrupt_chunk_is_not_returned() {
-        let (spill, member, file) = queued();
-        write_all(&member, &file);
+        let (spill, shared, file) = queued();
+        write_all(&shared, &file);
         file.write_all_at(b"x", 100).unwrap();
         assert!(spill.read(10).is_pending());
-        let error = member.serve(&file, &|| u64::MAX).unwrap_err();
-        member.state.lock().fail(&error);
+        let error = shared.serve(&file, &|| u64::MAX).unwrap_err();
+        shared.state.lock().fail(&error);
         assert_eq!(spill.read(10), Poll::Ready(None));
     }
 
     #[test]
     fn entries_are_not_spilled_to_a_nearly_full_volume() {
-        let (_spill, member, file) = queued();
-        assert!(member.serve(&file, &|| FREE_BYTES_MIN - 1).is_err());
+        let (_spill, shared, file) = queued();
+        assert!(shared.serve(&file, &|| FREE_BYTES_MIN - 1).is_err());
         assert_eq!(file.metadata().unwrap().len(), 0);
     }
 
     #[test]
     fn spill_queue_is_bounded_while_the_disk_hangs() {
-        let (mut spill, member, _) = queued();
+        let (mut spill, shared, _) = queued();
         spill.queued_bytes_max = 1 << 20;
         assert!(!spill.push(entry(71)));
-        assert!(member.state.lock().queued_bytes < 1 << 20);
+        assert!(shared.state.lock().queued_bytes < 1 << 20);
     }
 }

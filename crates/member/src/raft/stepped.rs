@@ -65,8 +65,8 @@ impl Drop for DeferredJobs {
 
 impl<D: Disk> SteppedMember<D> {
     /// Starts an opened member and records what it applies.
-    pub fn start(booted: MemberParts<D>) -> Result<Self, Error> {
-        let mut member = Self::from_parts(booted);
+    pub fn start(parts: MemberParts<D>) -> Result<Self, Error> {
+        let mut member = Self::from_parts(parts);
         member.raft_thread.apply.lock().apply.journal = Some(Journal::default());
         member.raft_thread.start()?;
         member.flusher.measure_deletion_space()?;
@@ -74,18 +74,18 @@ impl<D: Disk> SteppedMember<D> {
     }
 
     /// Wraps a member that has just started, and [settles](Self::settle) it.
-    pub fn new(booted: MemberParts<D>) -> Result<Self, Error> {
-        let mut member = Self::from_parts(booted);
+    pub fn new(parts: MemberParts<D>) -> Result<Self, Error> {
+        let mut member = Self::from_parts(parts);
         member.flusher.measure_deletion_space()?;
         member.settle()?;
         Ok(member)
     }
 
-    fn from_parts(booted: MemberParts<D>) -> Self {
-        let MemberParts { state: member, raft_thread, flusher, catch_up } = booted;
+    fn from_parts(parts: MemberParts<D>) -> Self {
+        let MemberParts { state: member, raft_thread, flusher, catch_up } = parts;
         member.lifecycle.threads.join();
         *member.lifecycle.threads.deferred.lock() = Some(Vec::new());
-        let flusher = flusher.expect("nobody took it");
+        let flusher = flusher.expect("the flusher has not been taken");
         let _jobs = DeferredJobs(Arc::clone(&member));
         Self {
             state: member,
@@ -140,8 +140,8 @@ impl<D: Disk> SteppedMember<D> {
                 let jobs = self.state.lifecycle.threads.deferred.lock().replace(Vec::new());
                 for job in jobs.into_iter().flatten() {
                     // Run each job on its own thread, because a job may lower the priority of its thread.
-                    let ended = std::thread::spawn(job).join();
-                    ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+                    let joined = std::thread::spawn(job).join();
+                    joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
                 }
             }
         }
@@ -158,7 +158,7 @@ impl<D: Disk> SteppedMember<D> {
     /// Returns what was applied since the last call. The member must have been created with [`Self::start`].
     pub fn take_journal(&mut self) -> Journal {
         let journal = self.raft_thread.apply.lock().apply.journal.replace(Journal::default());
-        journal.expect("the member records what it applies")
+        journal.expect("the journal is enabled")
     }
 
     pub const fn node(&self) -> &Node {
@@ -242,19 +242,19 @@ impl<D: Disk> SteppedMember<D> {
     pub fn save_index(&mut self) -> Result<(), Error> {
         const BLOCK_BYTES: usize = 40;
         let member = Arc::clone(&self.state);
-        let mut others = Ok(());
+        let mut interleaved = Ok(());
         let saved = index::run_job(
             &member.store,
             &member.reader,
             index::Job::Save,
             BLOCK_BYTES,
             &mut || {
-                if others.is_ok() {
-                    others = self.sweep().and_then(|()| self.flush());
+                if interleaved.is_ok() {
+                    interleaved = self.sweep().and_then(|()| self.flush());
                 }
             },
         );
-        others.and(saved.map(drop).map_err(Error::from))
+        interleaved.and(saved.map(drop).map_err(Error::from))
     }
 
     /// Stops the member without a crash.

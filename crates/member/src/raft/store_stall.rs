@@ -31,9 +31,9 @@ struct Progress {
 }
 
 impl Progress {
-    /// Returns how long `index` has remained unchanged while below `goal`.
-    fn stalled_for(&mut self, index: u64, goal: u64, now: Instant) -> Duration {
-        if index != self.index || index == goal {
+    /// Returns how long `index` has remained unchanged while below `target`.
+    fn stalled_for(&mut self, index: u64, target: u64, now: Instant) -> Duration {
+        if index != self.index || index == target {
             *self = Self { index, since: now };
         }
         now.saturating_duration_since(self.since)
@@ -58,7 +58,7 @@ impl<D: Disk> RaftThread<D> {
         let network = longest_network_stall(&self.member.leases, &self.member.lifecycle);
         // A single entry may take seconds to apply on every member, so allow apply the full request timeout.
         let timeout = self.member.config.request_timeout();
-        let what = if apply >= timeout {
+        let component = if apply >= timeout {
             "apply"
         } else if network >= timeout {
             // The thread is blocked on the database file, and no lease expires until it runs again.
@@ -72,7 +72,7 @@ impl<D: Disk> RaftThread<D> {
         if !self.node.is_transferring_leadership() && self.node.transfer_to_successor(attempts) {
             let waited = apply.max(flusher).max(network);
             tracing::error!(
-                "{what} has made no progress for {waited:?}: handing leadership to another member"
+                "{component} has made no progress for {waited:?}: handing leadership to another member"
             );
             self.store_stall = StoreStall { attempts: attempts + 1, ..StoreStall::new(now) };
         }

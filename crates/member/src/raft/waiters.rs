@@ -49,9 +49,11 @@ impl Waiters {
     /// Returns the bound requests whose clients are still waiting, with their ids, in batch order.
     pub(crate) fn bound(&self) -> Vec<(Binding, u64, Bytes)> {
         let proposals = self.proposals.lock();
-        let waiting = proposals.iter().filter(|(_, of)| !of.waiter.sender.is_closed());
+        let waiting = proposals.iter().filter(|(_, proposal)| !proposal.waiter.sender.is_closed());
         let mut bound: Vec<_> = waiting
-            .filter_map(|(id, of)| of.bound.clone().map(|(binding, data)| (binding, *id, data)))
+            .filter_map(|(id, proposal)| {
+                proposal.bound.clone().map(|(binding, data)| (binding, *id, data))
+            })
             .collect();
         bound.sort_unstable_by_key(|(binding, id, _)| (*binding, *id));
         bound
@@ -62,7 +64,8 @@ impl Waiters {
         let mut bound = self.bound();
         let mut proposals = self.proposals.lock();
         bound.retain(|(binding, id, _)| {
-            binding.term < term && proposals.get_mut(id).and_then(|of| of.bound.take()).is_some()
+            binding.term < term
+                && proposals.get_mut(id).and_then(|proposal| proposal.bound.take()).is_some()
         });
         bound.into_iter().map(|(_, id, data)| (id, data)).collect()
     }
@@ -80,8 +83,9 @@ impl Waiters {
     /// Removes the waiter of a request if its client has canceled. Returns whether it was removed.
     pub(crate) fn remove_if_cancelled(&self, id: u64) -> bool {
         let mut proposals = self.proposals.lock();
-        let is_gone = proposals.get(&id).is_some_and(|of| of.waiter.sender.is_closed());
-        is_gone && proposals.remove(&id).is_some()
+        let is_cancelled =
+            proposals.get(&id).is_some_and(|proposal| proposal.waiter.sender.is_closed());
+        is_cancelled && proposals.remove(&id).is_some()
     }
 
     /// Whether a client waits for a request.
@@ -91,7 +95,7 @@ impl Waiters {
 
     /// Removes the waiters of all canceled requests. The waiter of a lost proposal might otherwise never be removed.
     pub(crate) fn purge(&self) {
-        self.proposals.lock().retain(|_, of| !of.waiter.sender.is_closed());
+        self.proposals.lock().retain(|_, proposal| !proposal.waiter.sender.is_closed());
         self.reads.lock().retain(|(_, reader)| !reader.is_closed());
     }
 

@@ -38,13 +38,13 @@ impl StrayLeases {
     }
 
     fn record(&mut self, own: &RollingHash, id: u64, other: &Hashed<RollingHash>) {
-        let rest = |hash: &RollingHash| hash.without_leases.map(|[state, _]| state);
+        let state_without_leases = |hash: &RollingHash| hash.without_leases.map(|[state, _]| state);
         // Compare all hashes, not only the state: a stray lease may have existed at the start of the range of entries.
         if other.hash == *own {
             self.equal.insert(id, other.nonce);
         } else if own.state.is_some()
             && other.hash.state != own.state
-            && rest(&other.hash) == rest(own)
+            && state_without_leases(&other.hash) == state_without_leases(own)
             && self.reported.insert(id, other.nonce) != Some(other.nonce)
         {
             tracing::warn!(
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     /// Builds the hashes of a process from a key hash and a lease hash.
-    fn process(nonce: u64, keys: u32, leases: u32) -> Hashed<RollingHash> {
+    fn peer_hash(nonce: u64, keys: u32, leases: u32) -> Hashed<RollingHash> {
         let all = Some(keys + 10 * leases);
         let hash = RollingHash { state: all, changes: all, without_leases: Some([Some(keys); 2]) };
         Hashed { hash, nonce: Some(nonce) }
@@ -79,7 +79,7 @@ mod tests {
     /// Returns whether a member with key hash 1 and lease hash 1 differs from `other`. A third member is lagging.
     fn differs(leases: &mut StrayLeases, other: Hashed<RollingHash>) -> bool {
         let behind = Hashed { hash: RollingHash::default(), nonce: Some(9) };
-        let mut hashes = [(1, process(0, 1, 1)), (2, other), (3, behind)];
+        let mut hashes = [(1, peer_hash(0, 1, 1)), (2, other), (3, behind)];
         leases.exclude(&mut hashes);
         let [own, other, _] = hashes.map(|(_, Hashed { hash, .. })| (hash.state, hash.changes));
         own != other
@@ -88,14 +88,14 @@ mod tests {
     #[test]
     fn lease_mismatch_counts_only_after_a_match_but_key_mismatch_always_counts() {
         let leases = &mut StrayLeases::default();
-        assert!(differs(leases, process(5, 2, 2)) && leases.reported.is_empty());
-        assert!(!differs(leases, process(5, 1, 2)) && leases.reported.contains_key(&2));
-        let mut revoking = process(5, 1, 1);
+        assert!(differs(leases, peer_hash(5, 2, 2)) && leases.reported.is_empty());
+        assert!(!differs(leases, peer_hash(5, 1, 2)) && leases.reported.contains_key(&2));
+        let mut revoking = peer_hash(5, 1, 1);
         revoking.hash.changes = Some(0);
         assert!(!differs(leases, revoking));
-        assert!(!differs(leases, process(5, 1, 1)));
-        assert!(differs(leases, process(5, 1, 2)));
-        assert!(!differs(leases, process(6, 1, 2)), "another process");
+        assert!(!differs(leases, peer_hash(5, 1, 1)));
+        assert!(differs(leases, peer_hash(5, 1, 2)));
+        assert!(!differs(leases, peer_hash(6, 1, 2)), "another process");
     }
 
     #[test]
@@ -104,7 +104,7 @@ mod tests {
             let response = format!(r#"{{"state":{hash},"changes":{hash},"nonce":5}}"#);
             let older: Hashed<RollingHash> = serde_json::from_str(&response).unwrap();
             assert_eq!(differs(&mut StrayLeases::default(), older), !is_equal);
-            assert_eq!(agree(&process(0, 1, 1).hash, &older.hash), is_equal);
+            assert_eq!(agree(&peer_hash(0, 1, 1).hash, &older.hash), is_equal);
         }
     }
 }

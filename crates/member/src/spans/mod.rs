@@ -122,12 +122,12 @@ struct Headers<'a>(&'a HeaderMap);
 impl Extractor for Headers<'_> {
     fn get(&self, key: &str) -> Option<&str> {
         let value = self.0.get(key)?.to_str().ok()?;
-        let is_sound = match key {
+        let is_valid = match key {
             "tracestate" => value.len() <= TRACE_STATE_BYTES_MAX,
             // The SDK does not validate the field lengths.
             _ => value.split('-').map(str::len).take(4).eq(TRACE_PARENT_LENGTHS),
         };
-        is_sound.then_some(value)
+        is_valid.then_some(value)
     }
 
     fn keys(&self) -> Vec<&str> {
@@ -175,11 +175,11 @@ impl Drop for Proposal {
 impl Call {
     /// Runs `work` as part of this call.
     pub fn scope<T>(&self, work: impl FnOnce() -> T) -> T {
-        let before = CURRENT.replace(Some(self.clone()));
-        let done = work();
+        let previous = CURRENT.replace(Some(self.clone()));
+        let output = work();
         // Drop the replaced call only after the thread-local is no longer borrowed.
-        drop(CURRENT.replace(before));
-        done
+        drop(CURRENT.replace(previous));
+        output
     }
 
     /// Polls `future` as part of this call.
@@ -363,10 +363,12 @@ impl Spans {
         let parent = parent_context(self.operation.as_ref().unwrap_or(&self.call));
         let now = Instant::now();
         let wall_clock = SystemTime::now();
-        let at = |moment: Instant| wall_clock - now.saturating_duration_since(moment);
+        let to_wall_clock = |moment: Instant| wall_clock - now.saturating_duration_since(moment);
         for (name, began, ended) in parts {
-            let builder = SpanBuilder::from_name(name).with_start_time(at(began));
-            self.tracer.build_with_context(builder, &parent).end_with_timestamp(at(ended));
+            let builder = SpanBuilder::from_name(name).with_start_time(to_wall_clock(began));
+            self.tracer
+                .build_with_context(builder, &parent)
+                .end_with_timestamp(to_wall_clock(ended));
         }
     }
 }

@@ -77,7 +77,7 @@ pub(super) fn range_stream(request: &pb::RangeRequest) -> Operation {
 pub(super) fn txn(request: &pb::TxnRequest, read_only: bool) -> Operation {
     let length = |name, length: usize| KeyValue::new(name, length as i64);
     let compared = request.compare.iter().map(|compare| &compare.key[..]);
-    let operations = || request.success.iter().filter_map(|one| one.request.as_ref());
+    let operations = || request.success.iter().filter_map(|op| op.request.as_ref());
     let lease = operations().find_map(|operation| match operation {
         Request::RequestPut(put) => Some(put.lease),
         _ => None,
@@ -140,8 +140,8 @@ pub(super) fn watch(request: &pb::WatchCreateRequest) -> Operation {
 /// Converts a key to a text attribute, replacing invalid UTF-8. etcd's exporter fails on invalid UTF-8, and loses its
 /// whole batch of spans.
 fn key(name: &'static str, key: &[u8]) -> KeyValue {
-    let shown = &key[..key.len().min(KEY_BYTES_MAX)];
-    KeyValue::new(name, String::from_utf8_lossy(shown).into_owned())
+    let truncated = &key[..key.len().min(KEY_BYTES_MAX)];
+    KeyValue::new(name, String::from_utf8_lossy(truncated).into_owned())
 }
 
 #[cfg(test)]

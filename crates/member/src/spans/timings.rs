@@ -162,7 +162,7 @@ mod tests {
         assert!(timings.state.lock().writes.is_empty());
         timings.track(7);
         pass();
-        let stages = timings.untrack(7).expect("it is followed");
+        let stages = timings.untrack(7).expect("the proposal is tracked");
         let names: Vec<&str> = stages.since(sent).map(|(name, ..)| name).collect();
         assert_eq!(names, ["queue", "log write", "fdatasync", "quorum", "apply"]);
         let sync = stages.since(sent).nth(2).map(|(_, began, ended)| ended - began);

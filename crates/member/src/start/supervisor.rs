@@ -151,7 +151,7 @@ impl<'h, H: Host> Supervisor<'h, H> {
     async fn serve(&mut self, mut member: H::Member) -> Result<Restart, Exit<H::Member>> {
         let state = self.host.serve(&mut member).await;
         let next =
-            match state.lifecycle.phase().stop_reason().expect("it has served until its stop") {
+            match state.lifecycle.phase().stop_reason().expect("serve returns only after a stop") {
                 StopReason::Snapshot => {
                     tracing::info!("a leader sent a snapshot; restarting the member from it");
                     self.host.stop(member, StopMode::Restart);
@@ -160,7 +160,10 @@ impl<'h, H: Host> Supervisor<'h, H> {
                     return Ok(Restart::OnSnapshot(Box::new(received)));
                 }
                 StopReason::Failed => {
-                    let failure = state.lifecycle.failure().expect("set before the phase");
+                    let failure = state
+                        .lifecycle
+                        .failure()
+                        .expect("the failure is recorded before the phase changes");
                     let Some(restart) = self.after_failure(&state.store, failure) else {
                         return Err(Exit::Failed(Box::new(member), failure.clone()));
                     };
@@ -189,10 +192,8 @@ impl<'h, H: Host> Supervisor<'h, H> {
             self.files.verify_at_next_start();
         }
         match cause {
-            Cause::Data(finding)
-                if standby::can_enter_standby(&self.config, &self.files, finding) =>
-            {
-                Some(Restart::After(Some(finding.clone())))
+            Cause::Data(fault) if standby::can_enter_standby(&self.config, &self.files, fault) => {
+                Some(Restart::After(Some(fault.clone())))
             }
             // If only the saved index is damaged, a restart removes it. Try this only once, because the restart may not
             // detect the damage.
@@ -219,9 +220,9 @@ impl<'h, H: Host> Supervisor<'h, H> {
         let host = self.host;
         let config = &self.config;
         let has_run = !matches!(restart, Restart::First);
-        let finding = match restart {
+        let fault = match restart {
             Restart::First => None,
-            Restart::After(finding) => finding,
+            Restart::After(fault) => fault,
             Restart::OnSnapshot(received) => {
                 match host.open(config, &received, StartContext::default()).await {
                     Err(error) if lacks_space(&error) => None,
@@ -235,7 +236,7 @@ impl<'h, H: Host> Supervisor<'h, H> {
             }
         };
         let disk = self.files.disk.clone();
-        let mut start = Start::new(config, self.secret.as_ref(), disk, finding, self.has_panicked)?;
+        let mut start = Start::new(config, self.secret.as_ref(), disk, fault, self.has_panicked)?;
         let mut releases = 0..MARGIN_RELEASES_MAX;
         loop {
             match attempt(host, &mut start, config).await {
@@ -279,10 +280,10 @@ impl SpaceBackoff {
     }
 }
 
-/// Returns the backoff that follows `last`, which ended `ago` before now. The backoff doubles if failures occur in
+/// Returns the backoff that follows `last`, which ended `elapsed` before now. The backoff doubles if failures occur in
 /// quick succession.
-fn next_space_backoff(last: Duration, ago: Duration) -> Duration {
-    let next = if ago < 2 * SPACE_BACKOFF_MAX { 2 * last } else { Duration::ZERO };
+fn next_space_backoff(last: Duration, elapsed: Duration) -> Duration {
+    let next = if elapsed < 2 * SPACE_BACKOFF_MAX { 2 * last } else { Duration::ZERO };
     next.clamp(SPACE_BACKOFF_MIN, SPACE_BACKOFF_MAX)
 }
 

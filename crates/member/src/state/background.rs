@@ -21,20 +21,20 @@ const THROTTLE_FACTOR: u32 = 3;
 /// Maximum pause between slices. Without this limit, one slice that blocked on the disk would delay all remaining work.
 const THROTTLE_DELAY_MAX: Duration = Duration::from_millis(100);
 
-/// Starts a thread that runs for the lifetime of the member. If `work` fails or panics, `failed` is called with the
+/// Starts a thread that runs for the lifetime of the member. If `work` fails or panics, `on_failure` is called with the
 /// error.
 pub(crate) fn spawn_permanent(
     name: &'static str,
     work: impl FnOnce() -> Result<(), Fatal> + Send + 'static,
-    failed: impl FnOnce(Fatal) + Send + 'static,
+    on_failure: impl FnOnce(Fatal) + Send + 'static,
 ) -> JoinHandle<()> {
     let run = move || match std::panic::catch_unwind(AssertUnwindSafe(work)) {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => failed(error),
-        Err(_) => failed(Fatal::Panic(name)),
+        Ok(Err(error)) => on_failure(error),
+        Err(_) => on_failure(Fatal::Panic(name)),
     };
     let builder = std::thread::Builder::new().name(name.to_owned()).stack_size(STACK_BYTES);
-    builder.spawn(run).expect("the system starts the few threads a server needs")
+    builder.spawn(run).expect("the OS can spawn a server thread")
 }
 
 /// Threads for one-off jobs. Each thread regularly checks whether the member is stopping, and shutdown waits for all of
@@ -147,8 +147,8 @@ mod tests {
             let _ = stopped.recv();
             end.store(true, Ordering::Release);
         };
-        threads.spawn("busy", work).expect("a thread");
-        threads.spawn("short", || {}).expect("a thread");
+        threads.spawn("busy", work).expect("the thread starts");
+        threads.spawn("short", || {}).expect("the thread starts");
         drop(stop);
         threads.join();
         assert!(ended.load(Ordering::Acquire));

@@ -29,13 +29,13 @@ impl JobTicker {
         self.last_tick_within(Self::INTERVAL)
     }
 
-    /// Returns the last tick that occurs within `longest` from now, or the end of that period if it contains no tick.
-    pub(crate) fn last_tick_within(self, longest: Duration) -> tokio::time::Instant {
-        let latest = now() + longest;
-        let after_round = (latest - self.first).as_nanos() % Self::INTERVAL.as_nanos();
-        let after_round = Duration::from_nanos(after_round as u64);
+    /// Returns the last tick that occurs within `limit` from now, or the end of that period if it contains no tick.
+    pub(crate) fn last_tick_within(self, limit: Duration) -> tokio::time::Instant {
+        let latest = now() + limit;
+        let since_tick = (latest - self.first).as_nanos() % Self::INTERVAL.as_nanos();
+        let since_tick = Duration::from_nanos(since_tick as u64);
         let latest = tokio::time::Instant::from(latest);
-        if after_round < longest { latest - after_round } else { latest }
+        if since_tick < limit { latest - since_tick } else { latest }
     }
 }
 
@@ -45,12 +45,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn job_wakes_at_the_last_shared_tick_within_its_limit() {
-        let rounds = JobTicker { first: now() };
-        for (longest, wakes_at) in
+        let ticker = JobTicker { first: now() };
+        for (limit, wakes_at) in
             [(400, 400), (100, 500), (400, 800), (1000, 1600), (399, 1999), (100, 2000)]
         {
-            tokio::time::sleep_until(rounds.last_tick_within(Duration::from_millis(longest))).await;
-            assert_eq!(since(rounds.first), Duration::from_millis(wakes_at));
+            tokio::time::sleep_until(ticker.last_tick_within(Duration::from_millis(limit))).await;
+            assert_eq!(since(ticker.first), Duration::from_millis(wakes_at));
         }
     }
 }

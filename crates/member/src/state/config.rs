@@ -382,8 +382,8 @@ impl Config {
     }
 
     /// Returns the number of log entries retained for lagging members.
-    pub(crate) fn kept_entries(&self, alone: bool) -> u64 {
-        if alone { 0 } else { self.snapshot_catch_up_entries as u64 }
+    pub(crate) fn kept_entries(&self, is_single_member: bool) -> u64 {
+        if is_single_member { 0 } else { self.snapshot_catch_up_entries as u64 }
     }
 
     /// Returns how many bytes of entries a leader retains for an absent member. If the operator has configured a number

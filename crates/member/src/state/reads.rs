@@ -105,12 +105,13 @@ impl Reads {
     /// Returns whether there is a leader. If the previous leader was lost recently, first waits for the election, for
     /// up to one election timeout after the loss.
     pub async fn has_leader_soon(&self) -> bool {
-        let lost = self.raft.status.leaderless_since.load(Ordering::Acquire);
-        if lost == 0 || !self.config.has(Gate::FastFailover) {
+        let leaderless_since = self.raft.status.leaderless_since.load(Ordering::Acquire);
+        if leaderless_since == 0 || !self.config.has(Gate::FastFailover) {
             return self.raft.leader().is_some();
         }
-        let deadline =
-            self.lifecycle.started + Duration::from_nanos(lost) + self.config.election_timeout;
+        let deadline = self.lifecycle.started
+            + Duration::from_nanos(leaderless_since)
+            + self.config.election_timeout;
         self.raft.wait_for_leader(deadline.into(), |leader| leader.is_some()).await
     }
 }

@@ -65,12 +65,12 @@ impl Space {
     /// that the leader removed long ago, so it leaves the quota check to the leader until it has removed those records
     /// too.
     pub fn exceeds_quota(&self, cost: u64) -> bool {
-        let catches_up = || {
+        let is_catching_up = || {
             !self.lifecycle.is_published()
                 || self.store.flush.is_removing()
                 || self.store.flush.is_behind()
         };
-        self.store.is_near_quota(cost) && (self.raft.is_leader() || !catches_up())
+        self.store.is_near_quota(cost) && (self.raft.is_leader() || !is_catching_up())
     }
 
     /// Returns whether a paused reader should let a physical compaction proceed. It should not on a full volume: the

@@ -28,11 +28,12 @@ impl Timeouts {
     pub(crate) fn timeout_error(&self, started: Instant) -> Error {
         // See `RaftThread::end_wait_for_leader`.
         std::sync::atomic::fence(Ordering::SeqCst);
-        let led_since =
+        let elected_after =
             Duration::from_nanos(self.raft.status.leader_elected_at.load(Ordering::Acquire));
-        let elected = self.lifecycle.started + led_since;
-        let lost = elected.checked_sub(2 * self.config.election_timeout);
-        if lost.is_none_or(|lost| started > lost) && started < elected {
+        let elected = self.lifecycle.started + elected_after;
+        let election_start = elected.checked_sub(2 * self.config.election_timeout);
+        if election_start.is_none_or(|election_start| started > election_start) && started < elected
+        {
             return Error::TimeoutLeaderFail;
         }
         let leader = self.raft.leader();
@@ -61,7 +62,8 @@ impl Timeouts {
 
     /// Whether there was a leader at any time since `moment`.
     fn had_leader_since(&self, moment: Instant) -> bool {
-        let lost = Duration::from_nanos(self.raft.status.leaderless_since.load(Ordering::Acquire));
-        self.lifecycle.started + lost > moment
+        let leaderless_since =
+            Duration::from_nanos(self.raft.status.leaderless_since.load(Ordering::Acquire));
+        self.lifecycle.started + leaderless_since > moment
     }
 }

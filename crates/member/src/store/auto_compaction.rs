@@ -65,8 +65,8 @@ impl Schedule {
         let interval = self.interval();
         if let Self::Periodic { period, samples, .. } = self {
             samples.push_back(revision);
-            let kept = (period.as_nanos() / interval.as_nanos().max(1)) as usize + 1;
-            while samples.len() > kept {
+            let samples_max = (period.as_nanos() / interval.as_nanos().max(1)) as usize + 1;
+            while samples.len() > samples_max {
                 samples.pop_front();
             }
         }
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     fn periodic(period: Duration, now: Instant) -> Schedule {
-        Schedule::new(AutoCompaction::Periodic(period), now).expect("a mode")
+        Schedule::new(AutoCompaction::Periodic(period), now).expect("auto compaction is enabled")
     }
 
     #[test]
@@ -200,8 +200,8 @@ mod tests {
 
     #[test]
     fn revision_mode_retains_the_configured_number_of_revisions() {
-        let mut schedule =
-            Schedule::new(AutoCompaction::Revision(1000), Instant::now()).expect("a mode");
+        let mut schedule = Schedule::new(AutoCompaction::Revision(1000), Instant::now())
+            .expect("auto compaction is enabled");
         assert_eq!(schedule.due_revision(Instant::now(), 900), None);
         assert_eq!(schedule.due_revision(Instant::now(), 1500), Some(500));
         schedule.mark_compacted(Instant::now(), 500);

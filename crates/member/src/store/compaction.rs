@@ -54,12 +54,12 @@ async fn safe_revision(
         reads.wait_for_linearizable_read().await?;
     }
     let reader = reader.clone();
-    let found =
+    let result =
         blocking::run(IfRefused::RunHere, move || match reader.safe_compact_revision(revision) {
             // No revision after the last compaction is safe, or another compaction has happened in the meantime.
             Err(etched_mvcc::Error::Compacted) => reader.compact_revision(),
             // Ignore other errors. Damaged records are reported by the threads that need them.
-            found => found.unwrap_or(revision),
+            result => result.unwrap_or(revision),
         });
-    found.await.ok_or(Error::Stopped)
+    result.await.ok_or(Error::Stopped)
 }

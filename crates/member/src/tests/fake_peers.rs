@@ -23,7 +23,7 @@ use crate::state::gate::Gate;
 pub(super) const CLUSTER: u64 = 9;
 
 #[derive(Clone, Default)]
-pub(super) struct Others(Arc<Mutex<Script>>);
+pub(super) struct FakePeers(Arc<Mutex<Script>>);
 
 #[derive(Default)]
 struct Script {
@@ -33,7 +33,7 @@ struct Script {
     delay: Duration,
 }
 
-impl Others {
+impl FakePeers {
     pub(super) fn respond(&self, id: u64, path: &str, response: Response<Bytes>) {
         self.0.lock().responses.insert((id, path.to_owned()), response);
     }
@@ -59,7 +59,7 @@ impl Others {
     }
 
     /// Returns the ids of the peers that received a request for `path` since the last call.
-    pub(super) fn asked(&self, path: &str) -> Vec<u64> {
+    pub(super) fn take_requests(&self, path: &str) -> Vec<u64> {
         let requests = &mut self.0.lock().requests;
         requests.extract_if(.., |(_, request)| request.uri() == path).map(|(id, _)| id).collect()
     }
@@ -69,23 +69,23 @@ impl Others {
     }
 }
 
-impl PeerHttp for Others {
+impl PeerHttp for FakePeers {
     fn request<'a>(
         &'a self,
         url: &'a str,
         request: Request<Bytes>,
-        repeatable: bool,
-        wait: Duration,
+        idempotent: bool,
+        timeout: Duration,
     ) -> ResponseFuture<'a, Bytes> {
-        assert!(!repeatable || request.uri() != JOIN, "a request for an id is sent once");
+        assert!(!idempotent || request.uri() != JOIN, "a join request is never retried");
         let id = url.rsplit(':').next().unwrap().parse().unwrap();
         let mut script = self.0.lock();
         let response = script.responses.get(&(id, request.uri().to_string())).cloned();
         let delay = script.delay;
         script.requests.push((id, request));
         Box::pin(async move {
-            tokio::time::sleep(delay.min(wait).max(Duration::from_millis(1))).await;
-            response.filter(|_| delay < wait).ok_or(Error::Timeout("the request"))
+            tokio::time::sleep(delay.min(timeout).max(Duration::from_millis(1))).await;
+            response.filter(|_| delay < timeout).ok_or(Error::Timeout("the request"))
         })
     }
 
@@ -97,9 +97,9 @@ impl PeerHttp for Others {
     ) -> ResponseFuture<'a, ChunkReceiver> {
         Box::pin(async move {
             Ok(self.request(url, request, false, idle).await?.map(|body| {
-                let (sender, pieces) = mpsc::channel(2);
+                let (sender, chunks) = mpsc::channel(2);
                 sender.try_send(Some(body)).and_then(|()| sender.try_send(None)).unwrap();
-                pieces
+                chunks
             }))
         })
     }
@@ -120,12 +120,15 @@ pub(super) fn member(id: u64) -> Member {
     }
 }
 
-/// Returns the settings of member 1, with the `flipped` gates set to the opposite of their default.
-pub(super) fn config(flipped: &[Gate]) -> Config {
+/// Returns the settings of member 1, with the `toggled_gates` gates set to the opposite of their default.
+pub(super) fn config(toggled_gates: &[Gate]) -> Config {
     Config {
         name: member(1).name,
         advertise_peer_urls: urls(1),
-        features: flipped.iter().map(|gate| Feature::of(*gate, !gate.is_on_by_default())).collect(),
+        features: toggled_gates
+            .iter()
+            .map(|gate| Feature::of(*gate, !gate.is_on_by_default()))
+            .collect(),
         log_beside: false,
         strict_reconfig_check: false,
         ..crate::testing::config()

@@ -44,7 +44,7 @@ fn only_errors_that_prove_damage_cause_a_repair() {
             source: code.into(),
         }),
     };
-    for (error, wanted) in [
+    for (error, expected) in [
         (log(Errno::IO).into(), Some(DamageKind::Member)),
         (log(Errno::ACCESS).into(), None),
         (store(Errno::IO).into(), Some(DamageKind::Store)),
@@ -57,8 +57,8 @@ fn only_errors_that_prove_damage_cause_a_repair() {
         (StartError::StoreBehindLog { dir: PathBuf::new(), applied: 1 }, Some(DamageKind::Store)),
     ] {
         let kinds = [&disk, &empty]
-            .map(|disk| Damage::from_start_error(&error, disk, &paths).map(|of| of.kind));
-        assert_eq!(kinds, [wanted, wanted.and(Some(DamageKind::Member))], "{error}");
+            .map(|disk| Damage::from_start_error(&error, disk, &paths).map(|damage| damage.kind));
+        assert_eq!(kinds, [expected, expected.and(Some(DamageKind::Member))], "{error}");
     }
 }
 
@@ -75,12 +75,12 @@ fn quarantined_files_are_kept_while_two_stores_fit() {
         );
     }
     member.put_store();
-    for (lacking, wanted) in [(0, &["db", "db.damaged-3"][..]), (1, &["db"])] {
-        files
-            .disk
-            .set_capacity(Some(files.disk.reserved_bytes() + 2 * OLD_STORE.len() as u64 - lacking));
+    for (missing_bytes, expected) in [(0, &["db", "db.damaged-3"][..]), (1, &["db"])] {
+        files.disk.set_capacity(Some(
+            files.disk.reserved_bytes() + 2 * OLD_STORE.len() as u64 - missing_bytes,
+        ));
         files.free_space();
-        assert_eq!(files.disk.list(directory).unwrap(), wanted);
+        assert_eq!(files.disk.list(directory).unwrap(), expected);
     }
 }
 

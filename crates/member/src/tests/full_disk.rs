@@ -6,30 +6,30 @@ use std::time::Duration;
 use etched_proto::etcdserverpb::AlarmType;
 
 use super::fake_peers::{CLUSTER, assert_has, member, view};
-use super::running::{Running, caller, pass, with_member};
+use super::running::{Running, caller, sleep_ms, with_member};
 use super::stopped::Stopped;
 use crate::repair::evidence::damage::{DataFault, FullDisk};
 use crate::repair::evidence::protocol::{ClusterView, STATUS, Status, StatusRequest};
 use crate::repair::running::full_member;
 use crate::state::gate::Gate::{AutoDisarm, SelfRepair};
 
-fn short(id: u64) -> ClusterView {
+fn low_space_view(id: u64) -> ClusterView {
     ClusterView { has_little_space: true, ..view(id) }
 }
 
 impl Running {
     /// Simulates a full local disk. Member 2 has space, and member 3 reports the view `third`.
-    async fn fill_disk_beside(&self, third: ClusterView) {
+    async fn fill_disk_with_peer(&self, third: ClusterView) {
         self.others.run(view(2));
         self.others.run(third);
         let member = Arc::clone(&self.state);
         let files = self.files.clone();
         tokio::task::spawn_local(async move { full_member::run(&member, &files).await });
-        pass(100).await;
+        sleep_ms(100).await;
         self.state.store.disk.on_commit_no_space();
         self.files.disk.set_store_free_bytes(Some(0));
         self.state.alarms.report_full_disk();
-        pass(1000).await;
+        sleep_ms(1000).await;
     }
 
     fn has_left_and_alarm(&self) -> (bool, bool) {
@@ -43,13 +43,13 @@ fn full_member_leaves_only_if_a_quorum_of_other_voters_has_space() {
         (&[][..], view(3), false, true),
         (&[SelfRepair], view(3), false, false),
         (&[], view(3), true, false),
-        (&[], short(3), false, false),
+        (&[], low_space_view(3), false, false),
         (&[], ClusterView { cluster_id: CLUSTER + 1, ..view(3) }, false, false),
         (&[], view(4), false, false),
     ] {
         with_member(gates, async |member| {
             member.change(3, |third| third.is_learner = is_learner);
-            member.fill_disk_beside(third).await;
+            member.fill_disk_with_peer(third).await;
             assert_eq!(member.has_left_and_alarm(), (leaves, !leaves));
         });
     }
@@ -58,8 +58,8 @@ fn full_member_leaves_only_if_a_quorum_of_other_voters_has_space() {
 #[test]
 fn status_reports_low_space_before_the_disk_is_full() {
     with_member(&[], async |member| {
-        for (fitting, is_short) in [(16 << 20, false), ((16 << 20) - 1, true)] {
-            member.state.store.flush.set_disk_capacity_bytes(fitting);
+        for (capacity, is_short) in [(16 << 20, false), ((16 << 20) - 1, true)] {
+            member.state.store.flush.set_disk_capacity_bytes(capacity);
             let status = member.json(STATUS, &StatusRequest::default()).await;
             assert!(
                 matches!(status, Ok(Status::Running(view)) if view.has_little_space == is_short)
@@ -71,10 +71,10 @@ fn status_reports_low_space_before_the_disk_is_full() {
 #[test]
 fn status_reports_zero_free_bytes_when_nearly_full() {
     with_member(&[], async |member| {
-        for (fitting, is_full, free) in
+        for (capacity, is_full, free) in
             [(3 << 20, false, 24 << 20), (2 << 20, false, 0), (3 << 20, true, 0)]
         {
-            member.state.store.flush.set_disk_capacity_bytes(fitting);
+            member.state.store.flush.set_disk_capacity_bytes(capacity);
             member.state.store.disk.set_log_full(is_full);
             let status = member.json(STATUS, &StatusRequest::default()).await;
             assert!(matches!(status, Ok(Status::Running(view)) if view.free_bytes == free));
@@ -86,27 +86,27 @@ fn status_reports_zero_free_bytes_when_nearly_full() {
 fn full_learner_leaves_without_raising_an_alarm() {
     with_member(&[], async |member| {
         member.change(1, |own| own.is_learner = true);
-        member.fill_disk_beside(short(3)).await;
+        member.fill_disk_with_peer(low_space_view(3)).await;
         assert_eq!(member.has_left_and_alarm(), (true, false));
     });
 }
 
 #[test]
 fn full_member_leaves_only_after_peers_see_its_alarm_disarmed() {
-    for (gates, keeps) in [(&[][..], false), (&[AutoDisarm], true)] {
+    for (gates, keeps_alarm) in [(&[][..], false), (&[AutoDisarm], true)] {
         with_member(gates, async |member| {
-            member.fill_disk_beside(short(3)).await;
+            member.fill_disk_with_peer(low_space_view(3)).await;
             let alarms = vec![(1, AlarmType::Nospace as i32)];
             let status = member.json(STATUS, &StatusRequest::default()).await;
             assert!(
                 matches!(status, Ok(Status::Running(view)) if view.has_little_space && view.alarms == alarms)
             );
             member.others.run(ClusterView { alarms, ..view(3) });
-            pass(3000).await;
-            assert_eq!(member.has_left_and_alarm(), (keeps, keeps));
+            sleep_ms(3000).await;
+            assert_eq!(member.has_left_and_alarm(), (keeps_alarm, keeps_alarm));
             member.others.run(view(3));
-            pass(3000).await;
-            assert_eq!(member.has_left_and_alarm(), (true, keeps));
+            sleep_ms(3000).await;
+            assert_eq!(member.has_left_and_alarm(), (true, keeps_alarm));
         });
     }
 }
@@ -114,23 +114,23 @@ fn full_member_leaves_only_after_peers_see_its_alarm_disarmed() {
 #[tokio::test(start_paused = true)]
 async fn full_member_restarts_on_free_space_or_quorum_need_or_after_five_minutes() {
     let usable_bytes = 40 << 20;
-    let small = |free_bytes| ClusterView { free_bytes, ..short(3) };
+    let small = |free_bytes| ClusterView { free_bytes, ..low_space_view(3) };
     for (third, gained_mib, seconds) in [
         (view(3), 8, 0),
-        (short(3), 0, 0),
+        (low_space_view(3), 0, 0),
         (view(3), 7, 300),
         (small(usable_bytes), 0, 0),
         (small(usable_bytes + 1), 0, 300),
     ] {
         let mut stopped = Stopped::with_data(&[]);
-        stopped.patience = Duration::from_mins(6);
+        stopped.stop_after = Duration::from_mins(6);
         stopped.others.run(view(2));
         stopped.others.run(third);
         let free_bytes = stopped.files.free_bytes() - (gained_mib << 20);
         let members = (1..=3).map(member).collect();
-        let found = FullDisk { own: caller(1), members, free_bytes, usable_bytes };
+        let full_disk = FullDisk { own: caller(1), members, free_bytes, usable_bytes };
         assert_has(
-            &stopped.prepare(&mut stopped.start(Some(DataFault::FullDisk(found)))).await,
+            &stopped.prepare(&mut stopped.start(Some(DataFault::FullDisk(full_disk)))).await,
             "starts",
         );
         assert_eq!(stopped.waited().as_secs(), seconds);

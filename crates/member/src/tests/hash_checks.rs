@@ -8,7 +8,7 @@ use tokio::task::spawn_local;
 
 use super::captured_log;
 use super::fake_peers::assert_has;
-use super::running::{Running, caller, pass, with_member};
+use super::running::{Running, caller, sleep_ms, with_member};
 use crate::lifecycle::Transition;
 use crate::repair::evidence::damage::{Damage, DamageKind, DataFault};
 use crate::repair::evidence::protocol::{
@@ -24,7 +24,7 @@ impl Running {
     }
 
     /// Writes a key, and returns the hash of the store.
-    async fn fill(&self) -> StoreHash {
+    async fn put_and_hash(&self) -> StoreHash {
         let revision = self.put().await;
         let request = StoreHashRequest { history: None, caller: caller(2), revision };
         self.json(STORE_HASH, &request).await.unwrap()
@@ -33,17 +33,17 @@ impl Running {
     /// Starts the comparison. The peers report the same state as the local member.
     fn compare(&self) {
         let hashes = self.state.repair.hashes.lock();
-        self.tell([hashes.get(hashes.last(), hashes.last()); 2], 1);
+        self.set_rolling_hashes([hashes.get(hashes.last(), hashes.last()); 2], 1);
         spawn_local(compare::run(Arc::clone(&self.state), self.stop.subscribe()));
     }
 
-    fn tell(&self, hashes: [RollingHash; 2], nonce: u64) {
+    fn set_rolling_hashes(&self, hashes: [RollingHash; 2], nonce: u64) {
         for (id, hash) in [2, 3].into_iter().zip(hashes) {
             self.others.set_response(id, ROLLING_HASH, &Hashed { hash, nonce: Some(nonce) });
         }
     }
 
-    fn tell_store(&self, ids: &[u64], hash: StoreHash) {
+    fn set_store_hash(&self, ids: &[u64], hash: StoreHash) {
         for id in ids {
             self.others.set_response(*id, STORE_HASH, &Hashed { hash, nonce: Some(1) });
         }
@@ -51,12 +51,12 @@ impl Running {
 
     /// Applies and compares one more entry. The peers respond with `nonce`, and their change hashes differ in `bits`.
     async fn apply(&self, bits: [u32; 2], nonce: u64) {
-        self.tell(Default::default(), nonce);
+        self.set_rolling_hashes(Default::default(), nonce);
         let from = self.state.repair.hashes.lock().last();
         self.put().await;
         let RollingHash { state, changes, .. } =
             self.state.repair.hashes.lock().get(from, from + 1);
-        self.tell(
+        self.set_rolling_hashes(
             bits.map(|bits| RollingHash {
                 state,
                 changes: changes.map(|hash| hash ^ bits),
@@ -64,7 +64,7 @@ impl Running {
             }),
             nonce,
         );
-        pass(1000).await;
+        sleep_ms(1000).await;
     }
 
     fn verdict(&self) -> &'static str {
@@ -81,56 +81,56 @@ impl Running {
 #[test]
 fn diverged_store_is_repaired_only_after_a_match_with_the_same_peer_process() {
     // `nonces` holds the nonce that the peers report first for a matching entry, and then for a differing entry.
-    for (stores_were_compared, nonces, wanted) in [
+    for (stores_were_compared, nonces, expected) in [
         (true, [1, 1], "repair"),
         (true, [1, 2], "stop"),
         (true, [2, 2], "repair"),
         (false, [1, 1], "stop"),
     ] {
         with_member(&[], async |member| {
-            let own = member.fill().await;
-            member.tell_store(if stores_were_compared { &[2, 3] } else { &[] }, own);
+            let own = member.put_and_hash().await;
+            member.set_store_hash(if stores_were_compared { &[2, 3] } else { &[] }, own);
             member.compare();
-            pass(1000).await;
+            sleep_ms(1000).await;
             member.apply([0, 0], nonces[0]).await;
             assert_eq!(member.verdict(), "none");
             member.apply([1, 1], nonces[1]).await;
-            assert_eq!(member.verdict(), wanted, "{stores_were_compared}, {nonces:?}");
+            assert_eq!(member.verdict(), expected, "{stores_were_compared}, {nonces:?}");
         });
     }
 }
 
 #[test]
 fn initially_empty_stores_count_as_having_matched() {
-    for (gates, wanted) in [(&[][..], "repair"), (&[SelfRepair], "none")] {
+    for (gates, expected) in [(&[][..], "repair"), (&[SelfRepair], "none")] {
         with_member(gates, async |member| {
             member.compare();
-            pass(1000).await;
+            sleep_ms(1000).await;
             member.apply([1, 1], 1).await;
-            assert_eq!(member.verdict(), wanted);
+            assert_eq!(member.verdict(), expected);
         });
     }
 }
 
 #[test]
 fn store_that_differs_at_startup_is_not_repaired() {
-    for (differing, compacted, wanted) in
+    for (differing, compacted, expected) in
         [(&[2, 3][..], 0, "stop"), (&[2, 3], 1, "none"), (&[2], 0, "alarm")]
     {
         with_member(&[], async |member| {
-            let StoreHash { hash, compact_revision } = member.fill().await;
+            let StoreHash { hash, compact_revision } = member.put_and_hash().await;
             member.compare();
             // The first attempts get no response.
-            pass(1000).await;
-            member.tell(Default::default(), 1);
-            member.tell_store(
+            sleep_ms(1000).await;
+            member.set_rolling_hashes(Default::default(), 1);
+            member.set_store_hash(
                 differing,
                 StoreHash { hash: !hash, compact_revision: compact_revision + compacted },
             );
-            pass(5000).await;
-            assert_ne!(member.verdict(), "alarm", "the third member may still answer");
-            pass(10_000).await;
-            assert_eq!(member.verdict(), wanted);
+            sleep_ms(5000).await;
+            assert_ne!(member.verdict(), "alarm", "the third member may still respond");
+            sleep_ms(10_000).await;
+            assert_eq!(member.verdict(), expected);
         });
     }
 }
@@ -139,12 +139,12 @@ fn store_that_differs_at_startup_is_not_repaired() {
 fn only_a_persistent_mismatch_without_a_quorum_raises_the_alarm() {
     with_member(&[], async |member| {
         member.compare();
-        pass(1000).await;
-        for (bits, wanted) in [([0, 1], "none"), ([1, 2], "alarm")] {
+        sleep_ms(1000).await;
+        for (bits, expected) in [([0, 1], "none"), ([1, 2], "alarm")] {
             member.apply(bits, 1).await;
             assert_eq!(member.verdict(), "none");
-            pass(3000).await;
-            assert_eq!(member.verdict(), wanted);
+            sleep_ms(3000).await;
+            assert_eq!(member.verdict(), expected);
         }
     });
 }
@@ -152,15 +152,15 @@ fn only_a_persistent_mismatch_without_a_quorum_raises_the_alarm() {
 #[test]
 fn idle_member_requests_hashes_only_to_detect_peer_upgrades() {
     with_member(&[], async |member| {
-        member.tell_store(&[2], member.fill().await);
+        member.set_store_hash(&[2], member.put_and_hash().await);
         member.compare();
         member.others.refuse(3, ROLLING_HASH, 404);
         member.others.delay(1100);
-        pass(25_000).await;
-        assert_eq!(member.others.asked(ROLLING_HASH), [2, 3]);
-        pass(10_000).await;
-        assert_eq!(member.others.asked(ROLLING_HASH), [2, 3]);
-        assert_eq!(member.others.asked(STORE_HASH), [2]);
+        sleep_ms(25_000).await;
+        assert_eq!(member.others.take_requests(ROLLING_HASH), [2, 3]);
+        sleep_ms(10_000).await;
+        assert_eq!(member.others.take_requests(ROLLING_HASH), [2, 3]);
+        assert_eq!(member.others.take_requests(STORE_HASH), [2]);
     });
 }
 
@@ -171,17 +171,17 @@ fn only_a_published_member_records_peer_applied_indexes() {
         let lifecycle = &member.state.lifecycle;
         lifecycle.unpublish();
         member.compare();
-        pass(1000).await;
+        sleep_ms(1000).await;
         lifecycle.advance(Transition::Published);
         repair.hashes.lock().push([7; 2], [1; 2]);
-        member.tell(
+        member.set_rolling_hashes(
             [
                 RollingHash { state: Some(1), changes: Some(7), without_leases: None },
                 RollingHash::default(),
             ],
             1,
         );
-        pass(1000).await;
+        sleep_ms(1000).await;
         assert_eq!(*repair.applied.lock(), [(2, repair.hashes.lock().last())].into());
     });
 }
@@ -190,16 +190,16 @@ fn only_a_published_member_records_peer_applied_indexes() {
 fn rolling_hash_request_waits_briefly_for_an_unapplied_entry() {
     with_member(&[], async |member| {
         let hashes = &member.state.repair.hashes;
-        for (late, wanted) in [(100, Some(7)), (300, None)] {
+        for (delay_ms, expected) in [(100, Some(7)), (300, None)] {
             let from = hashes.lock().last();
             let request = RollingRequest { history: None, caller: caller(2), from, to: from + 1 };
             let apply = async {
-                pass(late).await;
+                sleep_ms(delay_ms).await;
                 hashes.lock().push([7; 2], [1; 2]);
             };
             let (response, ()) =
                 tokio::join!(member.json::<RollingHash>(ROLLING_HASH, &request), apply);
-            assert_eq!(response.unwrap().changes, wanted);
+            assert_eq!(response.unwrap().changes, expected);
         }
     });
 }
@@ -209,7 +209,7 @@ fn mismatch_with_two_of_five_voters_does_not_stop_the_member() {
     with_member(&[], async |member| {
         (4..=5).for_each(|id| member.change(id, |_| ()));
         member.compare();
-        pass(1000).await;
+        sleep_ms(1000).await;
         member.apply([1, 1], 1).await;
         assert_eq!(member.verdict(), "none");
     });
@@ -219,13 +219,13 @@ fn mismatch_with_two_of_five_voters_does_not_stop_the_member() {
 fn store_hash_is_requested_until_every_reachable_peer_responds() {
     with_member(&[], async |member| {
         (4..=7).for_each(|id| member.change(id, |_| ()));
-        let own = member.fill().await;
-        member.tell_store(&[2], own);
+        let own = member.put_and_hash().await;
+        member.set_store_hash(&[2], own);
         member.compare();
-        pass(300).await;
-        member.tell_store(&[3], own);
-        pass(5000).await;
-        assert_eq!(member.others.asked(STORE_HASH), [2, 3, 2, 3]);
+        sleep_ms(300).await;
+        member.set_store_hash(&[3], own);
+        sleep_ms(5000).await;
+        assert_eq!(member.others.take_requests(STORE_HASH), [2, 3, 2, 3]);
     });
 }
 
@@ -235,7 +235,7 @@ fn member_that_joined_empty_is_repaired_without_prior_agreement() {
         member.state.repair.history.lock().origin = None;
         member.put().await;
         member.compare();
-        pass(1000).await;
+        sleep_ms(1000).await;
         member.apply([1, 1], 1).await;
         assert_eq!(member.verdict(), "repair");
     });
@@ -245,7 +245,7 @@ fn member_that_joined_empty_is_repaired_without_prior_agreement() {
 fn majority_member_logs_the_id_of_the_diverged_peer() {
     with_member(&[], async |member| {
         member.compare();
-        pass(1000).await;
+        sleep_ms(1000).await;
         member.apply([0, 0], 1).await;
         assert_eq!(captured_log::take("different data"), [""; 0]);
         member.apply([0, 1], 1).await;

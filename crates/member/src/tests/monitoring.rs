@@ -8,7 +8,7 @@ use tokio::task::spawn_local;
 
 use super::captured_log;
 use super::fake_peers::{config, history, removal, urls, view};
-use super::running::{Running, pass, with_config, with_member};
+use super::running::{Running, sleep_ms, with_config, with_member};
 use crate::repair::evidence::history::{EMPTY_ORIGIN, UNRECORDED_ORIGIN};
 use crate::repair::evidence::protocol::{ClusterView, STATUS};
 use crate::repair::running::monitor;
@@ -23,7 +23,7 @@ impl Running {
             self.files.clone(),
             self.stop.subscribe(),
         ));
-        pass(3000).await;
+        sleep_ms(3000).await;
     }
 
     fn has_stopped(&self) -> bool {
@@ -44,11 +44,11 @@ fn peers_file_is_saved_on_membership_change_unless_always_single_member() {
         for (ids, saved) in [(&[1, 2][..], 2), (&[2, 3, 4], 2), (&[1], 1)] {
             member.state.cluster.write().members.clear();
             ids.iter().for_each(|id| member.change(*id, |_| ()));
-            pass(1000).await;
+            sleep_ms(1000).await;
             assert_eq!(member.files.peers().unwrap().members.len(), saved);
         }
         let before = member.files.disk.operations();
-        pass(1000).await;
+        sleep_ms(1000).await;
         assert_eq!(member.files.disk.operations(), before);
     });
 }
@@ -80,7 +80,7 @@ fn restored_member_keeps_running_if_its_first_entry_arrives_during_a_survey() {
         member.others.delay(500);
         member.state.repair.history.lock().restored = Some(1);
         tokio::join!(member.monitor(), async {
-            pass(200).await;
+            sleep_ms(200).await;
             member.state.repair.history.lock().restored = None;
         });
         assert!(!member.has_stopped());
@@ -107,7 +107,7 @@ fn unknown_peer_stops_only_a_member_that_bootstrapped_empty() {
 
 #[test]
 fn origin_is_learned_only_from_peers_with_the_same_leader() {
-    for (origin, wanted) in [(Some(7), 7), (None, UNRECORDED_ORIGIN)] {
+    for (origin, expected) in [(Some(7), 7), (None, UNRECORDED_ORIGIN)] {
         with_member(&[], async |member| {
             member.state.repair.history.lock().origin = None;
             let mut same = member.state.identity.history();
@@ -118,11 +118,15 @@ fn origin_is_learned_only_from_peers_with_the_same_leader() {
             member.others.run(ClusterView { history: Some(later), ..view(3) });
             member.monitor().await;
             assert_eq!(member.state.identity.history().origin, None);
-            assert_eq!(member.others.asked(STATUS), [2, 3].repeat(3), "the pause doubles");
+            assert_eq!(
+                member.others.take_requests(STATUS),
+                [2, 3].repeat(3),
+                "the backoff doubles"
+            );
             member.others.run(ClusterView { history: Some(same), ..view(3) });
-            pass(10_000).await;
-            assert_eq!(member.state.identity.history().origin, Some(wanted));
-            assert_eq!(member.others.asked(STATUS), [2, 3]);
+            sleep_ms(10_000).await;
+            assert_eq!(member.state.identity.history().origin, Some(expected));
+            assert_eq!(member.others.take_requests(STATUS), [2, 3]);
         });
     }
 }
@@ -147,7 +151,7 @@ fn leaderless_peers_with_a_foreign_history_are_logged_once() {
         member.monitor().await;
         assert_eq!(captured_log::take("another history").len(), 1);
         member.others.run(member.view(2));
-        pass(3000).await;
+        sleep_ms(3000).await;
         assert!(captured_log::take("another history").is_empty() && !member.has_stopped());
     });
 }

@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::task::spawn_local;
 
 use super::fake_peers::{history, removal, urls, view};
-use super::running::{Running, SECRET, caller, pass, with_member};
+use super::running::{Running, SECRET, caller, sleep_ms, with_member};
 use crate::lifecycle::Transition;
 use crate::repair::evidence::protocol::{
     self, Caller, ClusterView, JOIN, JoinRequest, Joined, PROMOTE, ROLLING_HASH, STATUS, STORE,
@@ -61,18 +61,18 @@ fn repair_paths_are_not_found_when_the_gate_is_disabled() {
 #[test]
 fn requests_from_another_cluster_or_history_are_rejected() {
     with_member(&[AutoJoin], async |member| {
-        let stranger = Caller { cluster_id: 1, member_id: 2 };
+        let foreign_caller = Caller { cluster_id: 1, member_id: 2 };
         for path in [PROMOTE, STORE] {
-            assert_eq!(member.post(path, &stranger).await.err(), Some(Refusal::OtherCluster));
+            assert_eq!(member.post(path, &foreign_caller).await.err(), Some(Refusal::OtherCluster));
         }
-        for (caller, origin, wanted) in [
-            (stranger, 1, Some(Refusal::OtherCluster)),
+        for (caller, origin, expected) in [
+            (foreign_caller, 1, Some(Refusal::OtherCluster)),
             (caller(2), 7, Some(Refusal::OtherHistory)),
             (caller(2), 1, None),
         ] {
             let request = json!({ "caller": caller, "history": history(origin, 9), "from": 0, "to": 0, "revision": 0 });
             for path in [ROLLING_HASH, STORE_HASH] {
-                assert_eq!(member.post(path, &request).await.err(), wanted, "{path}");
+                assert_eq!(member.post(path, &request).await.err(), expected, "{path}");
             }
         }
     });
@@ -103,13 +103,13 @@ fn store_is_sent_only_to_a_verified_damaged_peer() {
             );
         }
         let request = store_request(member, 2);
-        for accused in [0, 1] {
-            member.accuse(accused);
+        for corrupt_id in [0, 1] {
+            member.set_corrupt_alarm(corrupt_id);
             assert_eq!(member.post(STORE, &request).await.err(), Some(Refusal::Corrupt));
         }
-        member.accuse(2);
+        member.set_corrupt_alarm(2);
         let Ok(RepairResponse::Store(mut rows)) = member.post(STORE, &request).await else {
-            panic!("no store")
+            panic!("expected a store stream")
         };
         let mark = protocol::read_mark(rows.mark.as_bytes()).unwrap();
         assert_eq!(mark.index, member.state.raft.log_position().applied);
@@ -134,7 +134,7 @@ fn store_request_without_a_ticket_needs_an_older_peer_its_address_and_a_quorum()
         let refusal = serve::handle(&member.state, None, STORE, &body).await.err();
         assert_eq!(refusal, Some(Refusal::OtherAddress(urls(2).concat())));
         assert_eq!(member.post(STORE, &request).await.err(), None);
-        pass(100).await;
+        sleep_ms(100).await;
         member.lose_quorum();
         assert_eq!(
             member.post(STORE, &request).await.err(),
@@ -158,21 +158,33 @@ fn rejected_join_leaves_the_membership_unchanged() {
         let mut config = (*member.state.config).clone();
         config.initial_cluster_token.push('2');
         let token = join::token_hash(&config);
-        let stranger = Caller { cluster_id: 1, member_id: 2 };
+        let foreign_caller = Caller { cluster_id: 1, member_id: 2 };
         let moved = Refusal::OtherUrls { id: 2, name: "m2".to_owned(), urls: urls(2).concat() };
-        assert!(matches!(refusal(2, &|of| of.peer_urls.clear()).await, Refusal::Malformed(_)));
-        assert_eq!(refusal(2, &|of| of.proof = proof(SECRET, 3)).await, Refusal::OtherSecret);
-        assert_eq!(refusal(2, &|of| of.proof = proof(b"other", 2)).await, Refusal::OtherSecret);
-        assert_eq!(refusal(2, &|of| of.former = Some(stranger)).await, Refusal::OtherCluster);
-        assert_eq!(refusal(2, &|of| of.token = token).await, Refusal::OtherToken);
+        assert!(matches!(
+            refusal(2, &|request| request.peer_urls.clear()).await,
+            Refusal::Malformed(_)
+        ));
         assert_eq!(
-            refusal(4, &|of| (of.token, of.former) = (token, Some(caller(4)))).await,
+            refusal(2, &|request| request.proof = proof(SECRET, 3)).await,
+            Refusal::OtherSecret
+        );
+        assert_eq!(
+            refusal(2, &|request| request.proof = proof(b"other", 2)).await,
+            Refusal::OtherSecret
+        );
+        assert_eq!(
+            refusal(2, &|request| request.former = Some(foreign_caller)).await,
+            Refusal::OtherCluster
+        );
+        assert_eq!(refusal(2, &|request| request.token = token).await, Refusal::OtherToken);
+        assert_eq!(
+            refusal(4, &|request| (request.token, request.former) = (token, Some(caller(4)))).await,
             Refusal::OtherToken
         );
-        assert_eq!(refusal(2, &|of| of.nonce += 1).await, other_process(2));
-        assert_eq!(refusal(2, &|of| of.ticket = None).await, other_process(2));
-        assert_eq!(refusal(4, &|of| of.name = "m2".to_owned()).await, moved);
-        assert_eq!(refusal(4, &|of| of.former = Some(caller(2))).await, moved);
+        assert_eq!(refusal(2, &|request| request.nonce += 1).await, other_process(2));
+        assert_eq!(refusal(2, &|request| request.ticket = None).await, other_process(2));
+        assert_eq!(refusal(4, &|request| request.name = "m2".to_owned()).await, moved);
+        assert_eq!(refusal(4, &|request| request.former = Some(caller(2))).await, moved);
         assert_eq!(refusal(1, &|_| ()).await, Refusal::StillConnected(1));
 
         // Only another member knows these removals.
@@ -186,11 +198,11 @@ fn rejected_join_leaves_the_membership_unchanged() {
         assert_eq!(
             refusal(2, &|_| ()).await,
             Refusal::TooManyWithoutLog(2),
-            "two of four are no quorum"
+            "two of four voters are not a quorum"
         );
         member.change(5, |learner| learner.is_learner = true);
         assert_eq!(refusal(2, &|_| ()).await, Refusal::TooManyLearners);
-        member.accuse(1);
+        member.set_corrupt_alarm(1);
         assert_eq!(refusal(2, &|_| ()).await, Refusal::Corrupt);
         member.lose_quorum();
         assert_eq!(refusal(2, &|_| ()).await, Refusal::NoQuorum(Error::Timeout));
@@ -218,12 +230,13 @@ fn join_replaces_only_the_member_with_the_same_peer_url() {
             state.repair.removals.lock().add(removal(3, Some(0)));
             prepare(member, &mut request);
             let Joined { member_id, members, .. } = member.json(JOIN, &request).await.unwrap();
-            let found: Vec<_> = members.iter().map(|of| (of.id, of.is_learner)).collect();
-            assert_eq!(found, [(1, false), (3, false), (member_id, true)]);
+            let roles: Vec<_> =
+                members.iter().map(|listed| (listed.id, listed.is_learner)).collect();
+            assert_eq!(roles, [(1, false), (3, false), (member_id, true)]);
             member.expect_audit(&format!("{member_id:x}"));
             let next = state.repair.removals.lock().check_quorum(3, &[&urls(1), &urls(2)], 1);
             assert_eq!(next.is_ok(), request.has_log, "only a missing log counts");
-            pass(1000).await;
+            sleep_ms(1000).await;
             let again = member.json::<Joined>(JOIN, &request).await.unwrap();
             assert_eq!((again.member_id, again.members), (member_id, members));
         });
@@ -233,20 +246,20 @@ fn join_replaces_only_the_member_with_the_same_peer_url() {
 #[test]
 fn unauthenticated_promotion_needs_confirmation_from_the_learner() {
     with_member(&[AutoJoin], async |member| {
-        for (status, wanted) in [
+        for (status, expected) in [
             (view(3), other_process(1)),
             (ClusterView { admits: false, ..view(1) }, Error::PermissionDenied.into()),
             (view(1), Error::MemberNotLearner.into()),
         ] {
             member.others.set_response(1, STATUS, &Status::Running(status));
-            assert_eq!(member.post(PROMOTE, &caller(1)).await.err(), Some(wanted));
+            assert_eq!(member.post(PROMOTE, &caller(1)).await.err(), Some(expected));
         }
     });
 }
 
 #[test]
 fn promoting_a_voter_succeeds_only_if_it_promoted_itself() {
-    for (gates, promotes_itself, wanted) in [
+    for (gates, promotes_itself, expected) in [
         (&[AutoJoin][..], true, Ok(3)),
         (&[AutoJoin], false, Err(Error::MemberNotLearner)),
         (&[], true, Err(Error::MemberNotLearner)),
@@ -254,8 +267,8 @@ fn promoting_a_voter_succeeds_only_if_it_promoted_itself() {
         with_member(gates, async |member| {
             member.others.run(ClusterView { promotes_itself, ..view(1) });
             assert_eq!(
-                promote::for_client(&member.state, 1, None).await.map(|all| all.len()),
-                wanted
+                promote::for_client(&member.state, 1, None).await.map(|members| members.len()),
+                expected
             );
         });
     }
@@ -269,13 +282,17 @@ fn auto_join_learner_requests_promotion_once_published() {
             member.raft.update_is_learner(&member.cluster.read());
             member.lifecycle.unpublish();
             let task = spawn_local(promote::run(Arc::clone(member), stop.subscribe()));
-            pass(1100).await;
-            assert_eq!(others.asked(PROMOTE), [0; 0]);
+            sleep_ms(1100).await;
+            assert_eq!(others.take_requests(PROMOTE), [0; 0]);
             member.lifecycle.advance(Transition::Published);
-            pass(2000).await;
-            assert_eq!(others.asked(PROMOTE), [2, 3].repeat(3 * gates.len()), "the pause doubles");
+            sleep_ms(2000).await;
+            assert_eq!(
+                others.take_requests(PROMOTE),
+                [2, 3].repeat(3 * gates.len()),
+                "the backoff doubles"
+            );
             others.set_response(2, PROMOTE, &());
-            pass(2000).await;
+            sleep_ms(2000).await;
             assert!(task.is_finished());
             assert_eq!(member.repair.promotes_itself.load(Ordering::Relaxed), !gates.is_empty());
         });
@@ -307,7 +324,7 @@ fn learner_requests_promotion_from_the_leader_first() {
         member.raft.update_is_learner(&member.cluster.read());
         member.raft.status.leader.store(3, Ordering::Release);
         spawn_local(promote::run(Arc::clone(member), stop.subscribe()));
-        pass(300).await;
-        assert_eq!(others.asked(PROMOTE), [3, 2]);
+        sleep_ms(300).await;
+        assert_eq!(others.take_requests(PROMOTE), [3, 2]);
     });
 }

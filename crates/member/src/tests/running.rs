@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::task::LocalSet;
 use tokio::time::sleep;
 
-use super::fake_peers::{self, Others, config, member};
+use super::fake_peers::{self, FakePeers, config, member};
 use crate::lifecycle::Transition;
 use crate::network_thread;
 use crate::peers::links::client::PeerClient;
@@ -33,15 +33,15 @@ pub(super) const SECRET: &[u8] = b"secret";
 
 pub(super) struct Running {
     pub(super) state: Arc<MemberState>,
-    pub(super) others: Others,
+    pub(super) others: FakePeers,
     pub(super) files: RepairFiles<SimDisk>,
     audit: tempfile::NamedTempFile,
     pub(super) stop: watch::Sender<bool>,
 }
 
 /// Runs `test` with a new member. The member's threads are stepped while it has a quorum.
-pub(super) fn with_member(flipped: &[Gate], test: impl AsyncFnOnce(&Running) + Send) {
-    with_config(config(flipped), test);
+pub(super) fn with_member(toggled_gates: &[Gate], test: impl AsyncFnOnce(&Running) + Send) {
+    with_config(config(toggled_gates), test);
 }
 
 /// Like `with_member`, but with custom settings.
@@ -49,17 +49,17 @@ pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Sen
     super::captured_log::collect();
     let run = async move || {
         let disk = SimDisk::new();
-        let others = Others::default();
+        let others = FakePeers::default();
         let files = RepairFiles::new(disk.clone(), &config);
         let open = |path: &Path, options| disk.open_store(path, options);
-        let begins = InitialCluster {
+        let initial_cluster = InitialCluster {
             member_id: 1,
             cluster_id: fake_peers::CLUSTER,
             initial_members: vec![member(1)],
             remotes: Vec::new(),
         };
         let audit = tempfile::NamedTempFile::new().unwrap();
-        let process = Environment {
+        let environment = Environment {
             audit: Some(Audit::start("m1", Vec::new(), Box::new(audit.reopen().unwrap())).unwrap()),
             join_secret: Some(JoinSecret::new(SECRET)),
             unix_time: Duration::from_secs(1),
@@ -70,8 +70,8 @@ pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Sen
             &open,
             config,
             &Default::default(),
-            Some(&begins),
-            process,
+            Some(&initial_cluster),
+            environment,
         )
         .unwrap();
         parts.raft_thread.start().unwrap();
@@ -92,7 +92,7 @@ pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Sen
                         stepped.state.raft.status.is_sole_leader.store(true, Ordering::Release);
                     }
                 }
-                pass(50).await;
+                sleep_ms(50).await;
             }
         });
         local
@@ -115,7 +115,7 @@ pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Sen
 }
 
 /// Lets simulated time pass.
-pub(super) async fn pass(milliseconds: u64) {
+pub(super) async fn sleep_ms(milliseconds: u64) {
     sleep(Duration::from_millis(milliseconds)).await;
 }
 
@@ -164,7 +164,7 @@ impl Running {
     }
 
     /// Sets a CORRUPT alarm for member `id`, replacing all other alarms.
-    pub(super) fn accuse(&self, id: u64) {
+    pub(super) fn set_corrupt_alarm(&self, id: u64) {
         self.state.cluster.write().alarms = [(id, AlarmType::Corrupt as i32)].into();
     }
 

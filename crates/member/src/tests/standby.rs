@@ -24,7 +24,7 @@ use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::state::gate::Gate::{AutoJoin, SelfRepair};
 
 const NO_HELP: &str = "no quorum that can help";
-const HOPELESS: &str = "No other member can repair this one";
+const UNREPAIRABLE: &str = "No other member can repair this one";
 const OTHER_HISTORY: &str = "have another history";
 
 type Change = fn(&mut ClusterView);
@@ -33,7 +33,7 @@ const RESTORED: Change = |view| view.history = Some(history(7, 20));
 
 impl Stopped {
     /// Makes both peers run, and respond to any join request with id 11.
-    fn beside(self, change: impl Fn(&mut ClusterView)) -> Self {
+    fn with_peers(self, change: impl Fn(&mut ClusterView)) -> Self {
         for id in [2, 3] {
             let mut view = view(id);
             change(&mut view);
@@ -51,7 +51,7 @@ impl Stopped {
         LostEntries::read(&self.files.disk, &self.files.paths.wal).map(|loss| loss.index)
     }
 
-    fn lose(self, index: u64) -> Self {
+    fn with_lost_entry(self, index: u64) -> Self {
         LostEntries { index, witness: None }
             .write(&self.files.disk, &self.files.paths.wal)
             .unwrap();
@@ -59,9 +59,9 @@ impl Stopped {
     }
 
     fn status(&self) -> Standby {
-        match serde_json::from_str(&self.pages.take().unwrap().status()).unwrap() {
+        match serde_json::from_str(&self.endpoints.take().unwrap().status()).unwrap() {
             Status::Standby(standby) => standby,
-            Status::Running(_) => panic!("it does not run"),
+            Status::Running(_) => panic!("expected a standby status"),
         }
     }
 }
@@ -71,7 +71,7 @@ async fn store_repair_keeps_the_vote_and_possibly_committed_entries() {
     for (index, term, vote, commit, last) in
         [(4, 2, 3, 8, 10), (5, 2, 3, 8, 10), (9, 2, 3, 8, 10), (20, 2, 3, 20, 20), (9, 3, 0, 9, 9)]
     {
-        let member = Stopped::with_data(&[]).beside(HEALTHY);
+        let member = Stopped::with_data(&[]).with_peers(HEALTHY);
         member.offer_store(2, index, term);
         member.others.delay(2500);
         assert_eq!(member.repair(DamageKind::Store).await, "starts");
@@ -91,18 +91,18 @@ async fn store_repair_keeps_the_vote_and_possibly_committed_entries() {
 #[tokio::test(start_paused = true)]
 async fn store_that_does_not_match_the_wal_is_rejected_three_times() {
     for (index, term) in [(3, 2), (8, 3)] {
-        let member = Stopped::with_data(&[]).beside(HEALTHY);
+        let member = Stopped::with_data(&[]).with_peers(HEALTHY);
         member.offer_store(2, index, term);
         member.offer_store(3, index, term);
         assert_has(&member.repair(DamageKind::Store).await, "the WAL does not continue");
-        assert_eq!(member.others.asked(STORE), [2, 3, 2, 3, 2]);
+        assert_eq!(member.others.take_requests(STORE), [2, 3, 2, 3, 2]);
         assert!(member.has_old_store());
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn store_is_requested_only_from_peers_with_the_same_log() {
-    for (kind, change, asked, wanted) in [
+    for (kind, change, queried, expected) in [
         (DamageKind::Divergence, HEALTHY, &[2, 3][..], "not now"),
         (DamageKind::Store, |view| view.is_leader = view.member_id == 2, &[3, 2], "not now"),
         (DamageKind::Store, |view| view.is_confirmed = view.member_id == 3, &[3, 2], "not now"),
@@ -117,7 +117,7 @@ async fn store_is_requested_only_from_peers_with_the_same_log() {
             "not now",
         ),
         (DamageKind::Store, |view| view.cluster_id += view.member_id - 2, &[2], "not now"),
-        (DamageKind::Store, |view| view.cluster_id += 1, &[], HOPELESS),
+        (DamageKind::Store, |view| view.cluster_id += 1, &[], UNREPAIRABLE),
         (
             DamageKind::Store,
             |view| view.sends_store = false,
@@ -132,12 +132,12 @@ async fn store_is_requested_only_from_peers_with_the_same_log() {
             NO_HELP,
         ),
     ] {
-        let mut member = Stopped::with_data(&[]).beside(change);
-        member.patience = Duration::ZERO;
+        let mut member = Stopped::with_data(&[]).with_peers(change);
+        member.stop_after = Duration::ZERO;
         member.others.refuse(2, STORE, 409);
         member.others.refuse(3, STORE, 409);
-        assert_has(&member.repair(kind).await, wanted);
-        assert_eq!(member.others.asked(STORE), asked);
+        assert_has(&member.repair(kind).await, expected);
+        assert_eq!(member.others.take_requests(STORE), queried);
         assert!(member.has_old_store());
     }
 }
@@ -146,7 +146,7 @@ async fn store_is_requested_only_from_peers_with_the_same_log() {
 async fn repair_records_that_the_wal_lacks_applied_entries() {
     let mut member = Stopped::with_data(&[]);
     for (applied, loss) in [(10, None), (12, Some(12)), (11, Some(12))] {
-        member = member.beside(|view| view.applied = [(1, applied)].into());
+        member = member.with_peers(|view| view.applied = [(1, applied)].into());
         assert_has(&member.repair(DamageKind::Store).await, "entries up to 10, committed up to 8");
         assert_eq!(member.loss(), loss);
     }
@@ -156,9 +156,9 @@ async fn repair_records_that_the_wal_lacks_applied_entries() {
 async fn rolled_back_member_starts_only_if_no_peer_can_have_the_lost_entry() {
     let behind =
         |view: &mut ClusterView| (view.last_index, view.history) = (19, Some(history(1, 19)));
-    let member = Stopped::with_data(&[]).lose(20).beside(|view| view.history = None);
+    let member = Stopped::with_data(&[]).with_lost_entry(20).with_peers(|view| view.history = None);
     assert_has(&member.outcome().await, "must not vote again");
-    let member = member.beside(behind);
+    let member = member.with_peers(behind);
     for last in [None, Some(20), Some(21)] {
         member
             .others
@@ -175,19 +175,19 @@ async fn rolled_back_member_starts_only_if_no_peer_can_have_the_lost_entry() {
     assert_eq!((&*member.outcome().await, member.loss()), ("starts", None));
 
     // The peers are rolled back too, and write a different entry at the index of the lost entry.
-    let member = member.lose(20).beside(HEALTHY);
+    let member = member.with_lost_entry(20).with_peers(HEALTHY);
     assert_has(&member.outcome().await, ":2 may have them");
-    let member = member.beside(|view| view.history.insert(history(1, 8)).record(20, 3, None));
+    let member = member.with_peers(|view| view.history.insert(history(1, 8)).record(20, 3, None));
     assert_eq!((&*member.outcome().await, member.loss()), ("starts", None));
 
-    let unchecked = Stopped::with_data(&[SelfRepair]).lose(20).beside(behind);
+    let unchecked = Stopped::with_data(&[SelfRepair]).with_lost_entry(20).with_peers(behind);
     assert_eq!((&*unchecked.outcome().await, unchecked.loss()), ("starts", Some(20)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn intact_data_is_discarded_only_if_the_member_was_replaced() {
     let replaced: Change = |view| view.removals.add(removal(1, Some(0)));
-    for (gates, change, wanted) in [
+    for (gates, change, expected) in [
         (&[AutoJoin][..], HEALTHY, "starts"),
         (&[AutoJoin], RESTORED, OTHER_HISTORY),
         (&[AutoJoin, SelfRepair], RESTORED, "starts"),
@@ -196,26 +196,30 @@ async fn intact_data_is_discarded_only_if_the_member_was_replaced() {
         (&[], replaced, "starts"),
         (&[AutoJoin], replaced, "joins as 11"),
     ] {
-        let member = Stopped::with_data(gates).beside(change);
-        assert_has(&member.outcome().await, wanted);
-        assert_eq!(member.has_old_store(), wanted != "joins as 11");
-        assert_eq!(member.pages.take().is_none(), wanted == "starts", "it listens only to wait");
+        let member = Stopped::with_data(gates).with_peers(change);
+        assert_has(&member.outcome().await, expected);
+        assert_eq!(member.has_old_store(), expected != "joins as 11");
+        assert_eq!(
+            member.endpoints.take().is_none(),
+            expected == "starts",
+            "the member listens only while it waits"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn member_keeps_polling_peers_with_a_foreign_history() {
-    for (others, asked) in [(vec![urls(4)], 4), (Vec::new(), 2)] {
+    for (others, queried) in [(vec![urls(4)], 4), (Vec::new(), 2)] {
         let member = Stopped::with_data(&[]);
-        member.others.run(view(asked));
-        let finding = DataFault::OtherHistory { history: history(7, 8), others };
-        assert_has(&member.prepare(&mut member.start(Some(finding))).await, OTHER_HISTORY);
+        member.others.run(view(queried));
+        let fault = DataFault::OtherHistory { history: history(7, 8), others };
+        assert_has(&member.prepare(&mut member.start(Some(fault))).await, OTHER_HISTORY);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn member_waits_while_a_quorum_with_a_foreign_history_elects_a_leader() {
-    for (running, wanted) in [(&[2, 3][..], OTHER_HISTORY), (&[2], "starts")] {
+    for (running, expected) in [(&[2, 3][..], OTHER_HISTORY), (&[2], "starts")] {
         let member = Stopped::with_data(&[]);
         for id in running {
             let mut view = view(*id);
@@ -224,25 +228,25 @@ async fn member_waits_while_a_quorum_with_a_foreign_history_elects_a_leader() {
             member.others.run(view);
         }
         assert_has(&member.outcome().await, "starts");
-        let finding = DataFault::OtherHistory { history: history(1, 8), others: Vec::new() };
-        assert_has(&member.prepare(&mut member.start(Some(finding))).await, wanted);
+        let fault = DataFault::OtherHistory { history: history(1, 8), others: Vec::new() };
+        assert_has(&member.prepare(&mut member.start(Some(fault))).await, expected);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn damaged_wal_is_kept_until_a_quorum_assigns_a_new_member_id() {
-    for (change, wanted) in [
+    for (change, expected) in [
         (RESTORED, OTHER_HISTORY),
         (|view| view.is_confirmed = false, NO_HELP),
-        (|view| view.admits = false, HOPELESS),
+        (|view| view.admits = false, UNREPAIRABLE),
     ] {
-        let member = Stopped::with_data(&[AutoJoin]).beside(change);
-        assert_has(&member.repair(DamageKind::Member).await, wanted);
-        assert!(member.has_old_store() && member.others.asked(JOIN).is_empty());
+        let member = Stopped::with_data(&[AutoJoin]).with_peers(change);
+        assert_has(&member.repair(DamageKind::Member).await, expected);
+        assert!(member.has_old_store() && member.others.take_requests(JOIN).is_empty());
     }
     let member = Stopped::with_data(&[AutoJoin])
-        .lose(20)
-        .beside(|view| view.is_leader = view.member_id == 3);
+        .with_lost_entry(20)
+        .with_peers(|view| view.is_leader = view.member_id == 3);
     let RepairFiles { disk, paths } = &member.files;
     disk.set_read_only(true);
     assert_has(&member.repair(DamageKind::Member).await, "cannot write to the data directory");
@@ -254,7 +258,7 @@ async fn damaged_wal_is_kept_until_a_quorum_assigns_a_new_member_id() {
     let digest = request.ticket.unwrap().digest(&urls(3));
     assert_eq!((status.nonce, status.digest), (request.nonce, Some(digest)));
     assert_eq!((request.former, request.has_log), (Some(caller(1)), true));
-    assert_eq!(member.others.asked(JOIN), [3]);
+    assert_eq!(member.others.take_requests(JOIN), [3]);
     disk.restart(etched_sim::Loss::Unsynced);
     assert!(!etched_wal::exists(disk, &paths.wal).unwrap() && !member.has_old_store());
     assert_eq!((member.loss(), member.files.damage()), (None, None));
@@ -262,17 +266,17 @@ async fn damaged_wal_is_kept_until_a_quorum_assigns_a_new_member_id() {
 
 #[tokio::test(start_paused = true)]
 async fn empty_member_requests_an_id_only_with_auto_join() {
-    for (gates, change, wanted, repairs) in [
+    for (gates, change, expected, repairs) in [
         (&[][..], HEALTHY, "starts", 0),
         (&[AutoJoin], HEALTHY, "joins as 11", 1),
         (&[AutoJoin], |view| drop(view.members.remove(0)), "joins as 11", 0),
         (&[AutoJoin], |view| view.members[0].client_urls.clear(), "joins as 1", 0),
         (&[AutoJoin], |view| view.admits = false, "starts", 0),
     ] {
-        let member = Stopped::empty(gates).beside(change);
+        let member = Stopped::empty(gates).with_peers(change);
         assert_eq!(
             (&*member.outcome().await, member.files.past_repairs().len()),
-            (wanted, repairs)
+            (expected, repairs)
         );
     }
 }
@@ -280,52 +284,52 @@ async fn empty_member_requests_an_id_only_with_auto_join() {
 #[tokio::test(start_paused = true)]
 async fn empty_member_does_not_bootstrap_with_restored_peers() {
     let own = InitialCluster::for_new_cluster(&Stopped::empty(&[]).config).unwrap();
-    for (gates, origin, cluster_id, wanted) in [
+    for (gates, origin, cluster_id, expected) in [
         (&[][..], 2, own.cluster_id, "was restored from a snapshot"),
         (&[], 2, CLUSTER, "starts"),
         (&[], 1, own.cluster_id, "starts"),
         (&[AutoJoin], 1, own.cluster_id, "starts"),
     ] {
-        let member = Stopped::empty(gates).beside(|view| {
+        let member = Stopped::empty(gates).with_peers(|view| {
             view.cluster_id = cluster_id;
             view.members = own.initial_members.clone();
             view.history = Some(history(origin, 20));
         });
-        assert_has(&member.outcome().await, wanted);
+        assert_has(&member.outcome().await, expected);
         assert_eq!(member.waited().as_secs(), 0);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn first_member_waits_for_an_existing_cluster_before_bootstrapping() {
-    for (change, wanted, seconds) in [
+    for (change, expected, seconds) in [
         (HEALTHY, "joins as 11", 0),
         (|view| view.admits = false, NO_HELP, 3),
         (|view| drop(view.members.remove(0)), "starts", 2),
     ] {
-        let mut member = Stopped::empty(&[AutoJoin]).beside(change);
+        let mut member = Stopped::empty(&[AutoJoin]).with_peers(change);
         member.config.initial_cluster.truncate(1);
         member.callers = vec![2, 4];
-        assert_has(&member.outcome().await, wanted);
+        assert_has(&member.outcome().await, expected);
         assert_eq!(member.waited().as_secs(), seconds);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_a_member_without_a_wal_queries_unknown_peers() {
-    for (mut member, asked) in
+    for (mut member, queried) in
         [(Stopped::empty(&[AutoJoin]), &[2, 3, 4][..]), (Stopped::with_data(&[AutoJoin]), &[2, 3])]
     {
         member.callers = vec![2, 4];
-        member.patience = Duration::ZERO;
+        member.stop_after = Duration::ZERO;
         assert_has(&member.repair(DamageKind::Member).await, NO_HELP);
-        assert_eq!(member.others.asked(STATUS), asked);
+        assert_eq!(member.others.take_requests(STATUS), queried);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn misplaced_data_is_not_treated_as_lost() {
-    let mut member = Stopped::with_data(&[AutoJoin]).beside(HEALTHY);
+    let mut member = Stopped::with_data(&[AutoJoin]).with_peers(HEALTHY);
     member.config.wal_dir = Some("/other".into());
     assert_has(&member.outcome().await, "start it with --wal-dir /data/member/wal");
     member.config.wal_dir = None;
@@ -335,10 +339,10 @@ async fn misplaced_data_is_not_treated_as_lost() {
     member.config.initial_cluster_state = ClusterState::Existing;
     assert_eq!(member.outcome().await, "starts");
 
-    for (index, wanted) in [(0, "starts"), (1, "is gone")] {
+    for (index, expected) in [(0, "starts"), (1, "is gone")] {
         let member = Stopped::empty(&[]);
         drop(member.create_store(index, index));
-        assert_has(&member.outcome().await, wanted);
+        assert_has(&member.outcome().await, expected);
     }
     let member = Stopped::empty(&[]);
     member.save_peers(|_| ());
@@ -350,15 +354,15 @@ async fn misplaced_data_is_not_treated_as_lost() {
 
 #[tokio::test(start_paused = true)]
 async fn data_fault_marker_survives_power_loss_until_force_new_cluster() {
-    for finding in [
+    for fault in [
         DataFault::Outvoted("outvoted".to_owned()),
         DataFault::Damage(damage(DamageKind::Divergence)),
     ] {
         let mut member = Stopped::with_data(&[]);
-        member.patience = Duration::from_secs(6);
-        member.start(Some(finding.clone()));
+        member.stop_after = Duration::from_secs(6);
+        member.start(Some(fault.clone()));
         member.files.disk.restart(etched_sim::Loss::Unsynced);
-        assert_has(&member.outcome().await, &finding.to_string());
+        assert_has(&member.outcome().await, &fault.to_string());
         member.config.force_new_cluster = true;
         assert!(!member.start(None).needs_peers());
         member.config.force_new_cluster = false;
@@ -370,7 +374,7 @@ async fn data_fault_marker_survives_power_loss_until_force_new_cluster() {
 #[tokio::test(start_paused = true)]
 async fn damaged_store_is_retried_without_peers_unless_it_caused_a_panic() {
     let mut member = Stopped::with_data(&[]);
-    member.patience = Duration::from_secs(12);
+    member.stop_after = Duration::from_secs(12);
     let RepairFiles { disk, paths } = &member.files;
     let mut start = member.start(None);
     for seconds in [5, 10] {
@@ -381,8 +385,8 @@ async fn damaged_store_is_retried_without_peers_unless_it_caused_a_panic() {
         );
         disk.remove(&paths.read_all_records()).unwrap();
     }
-    let finding = Some(DataFault::Damage(damage(DamageKind::Store)));
-    let mut start = Start::new(&member.config, None, disk.clone(), finding, true).unwrap();
+    let fault = Some(DataFault::Damage(damage(DamageKind::Store)));
+    let mut start = Start::new(&member.config, None, disk.clone(), fault, true).unwrap();
     assert_has(&member.prepare(&mut start).await, NO_HELP);
     assert_eq!(member.files.damage(), None);
     member.files.set_damage(&damage(DamageKind::Store)).unwrap();
@@ -394,7 +398,7 @@ async fn damaged_store_is_retried_without_peers_unless_it_caused_a_panic() {
 
 #[tokio::test(start_paused = true)]
 async fn repairs_are_limited_per_start_and_per_day() {
-    let member = Stopped::with_data(&[]).beside(HEALTHY);
+    let member = Stopped::with_data(&[]).with_peers(HEALTHY);
     member.offer_store(2, 9, 2);
     let mut start = member.start(None);
     let bad_row = || StartError::BadRow("a row".to_owned());
@@ -412,12 +416,12 @@ async fn repairs_are_limited_per_start_and_per_day() {
 
 #[test]
 fn standby_requires_its_feature_gate_and_peers() {
-    let findings = [
+    let faults = [
         DataFault::Damage(damage(DamageKind::Store)),
         DataFault::Damage(damage(DamageKind::Member)),
         DataFault::OtherHistory { history: history(1, 8), others: Vec::new() },
     ];
-    for (gates, members, asks, waits, advised) in [
+    for (gates, members, needs_peers, enters_standby, advised) in [
         (&[][..], 3, true, [true, false, true], "existing. With --feature-gates=AutoJoin"),
         (&[], 1, false, [false, false, true], "snapshot restore"),
         (&[SelfRepair], 3, false, [false; 3], "member remove"),
@@ -426,21 +430,24 @@ fn standby_requires_its_feature_gate_and_peers() {
         let mut member = Stopped::empty(gates);
         member.config.initial_cluster.truncate(members);
         let Stopped { config, files, .. } = &member;
-        assert_eq!(member.start(None).needs_peers(), asks);
+        assert_eq!(member.start(None).needs_peers(), needs_peers);
         assert_eq!(
-            findings.each_ref().map(|finding| can_enter_standby(config, files, finding)),
-            waits
+            faults.each_ref().map(|fault| can_enter_standby(config, files, fault)),
+            enters_standby
         );
         assert_has(&(advice(config, files, &damage(DamageKind::Member)) + "\n"), advised);
     }
-    let waits =
+    let enters_standby =
         |member: Stopped| member.start(None).on_failure(StartError::Replay(String::new())).is_ok();
-    assert!(waits(Stopped::with_data(&[]).lose(20)) && !waits(Stopped::with_data(&[])));
+    assert!(
+        enters_standby(Stopped::with_data(&[]).with_lost_entry(20))
+            && !enters_standby(Stopped::with_data(&[]))
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_a_wal_starting_at_a_snapshot_without_a_leader_counts_as_restored() {
-    for (index, term, origin, wanted) in [
+    for (index, term, origin, expected) in [
         (3, 1, 7, (Some(1), Some(7))),
         (3, 1, 1, (None, None)),
         (0, 0, 7, (None, None)),
@@ -454,35 +461,35 @@ async fn only_a_wal_starting_at_a_snapshot_without_a_leader_counts_as_restored()
         member.save_peers(|peers| peers.history.origin = Some(origin));
         assert_has(&member.repair(DamageKind::Store).await, NO_HELP);
         let (_, history) = member.status().log.unwrap();
-        assert_eq!((history.restored, history.origin), wanted);
+        assert_eq!((history.restored, history.origin), expected);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn store_request_to_a_peer_without_a_quorum_is_retried() {
-    let mut member = Stopped::with_data(&[]).beside(|view| view.is_confirmed = false);
-    member.patience = Duration::from_millis(200);
+    let mut member = Stopped::with_data(&[]).with_peers(|view| view.is_confirmed = false);
+    member.stop_after = Duration::from_millis(200);
     member.repair(DamageKind::Store).await;
-    assert_eq!(member.others.asked(STORE), [2, 3, 2, 3]);
+    assert_eq!(member.others.take_requests(STORE), [2, 3, 2, 3]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn store_is_not_requested_from_a_peer_that_applied_nothing() {
     let member = Stopped::empty(&[])
-        .beside(|view| (view.is_confirmed, view.history) = (false, Some(Default::default())));
+        .with_peers(|view| (view.is_confirmed, view.history) = (false, Some(Default::default())));
     member.create_log().close().unwrap();
     assert_has(&member.repair(DamageKind::Store).await, NO_HELP);
-    assert_eq!(member.others.asked(STORE), [0; 0]);
+    assert_eq!(member.others.take_requests(STORE), [0; 0]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn member_listens_before_requesting_an_id_or_a_store() {
-    let empty = Stopped::empty(&[AutoJoin]).beside(HEALTHY);
+    let empty = Stopped::empty(&[AutoJoin]).with_peers(HEALTHY);
     assert_eq!(empty.outcome().await, "joins as 11");
-    let damaged = Stopped::with_data(&[]).beside(HEALTHY);
+    let damaged = Stopped::with_data(&[]).with_peers(HEALTHY);
     damaged.offer_store(2, 9, 2);
     assert_eq!(damaged.repair(DamageKind::Store).await, "starts");
-    assert!(empty.pages.take().is_some() && damaged.pages.take().is_some());
+    assert!(empty.endpoints.take().is_some() && damaged.endpoints.take().is_some());
 }
 
 #[tokio::test(start_paused = true)]
@@ -492,24 +499,24 @@ async fn unknown_peers_are_ignored_beyond_64_known_peers() {
         let initial = |id| InitialMember { name: format!("m{id}"), peer_urls: urls(id) };
         member.config.initial_cluster = (1..=1 + others).map(initial).collect();
         member.callers = vec![99];
-        member.patience = Duration::ZERO;
+        member.stop_after = Duration::ZERO;
         member.outcome().await;
-        assert_eq!(member.others.asked(STATUS).len(), 64);
+        assert_eq!(member.others.take_requests(STATUS).len(), 64);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn waiting_is_logged_every_ten_seconds_except_in_a_normal_first_start() {
-    for (mut member, seconds, wanted) in [
+    for (mut member, seconds, expected) in [
         (Stopped::empty(&[AutoJoin]), 2, 0),
         (Stopped::empty(&[AutoJoin]), 14, 2),
-        (Stopped::with_data(&[]).beside(RESTORED), 1, 1),
+        (Stopped::with_data(&[]).with_peers(RESTORED), 1, 1),
     ] {
-        member.patience = Duration::from_secs(seconds);
+        member.stop_after = Duration::from_secs(seconds);
         member.outcome().await;
         assert_eq!(
             captured_log::take("waiting for the other members").len(),
-            wanted,
+            expected,
             "{seconds} s"
         );
     }
@@ -533,24 +540,24 @@ async fn garbled_marker_blocks_the_start_even_with_self_repair_disabled() {
 
 #[tokio::test(start_paused = true)]
 async fn outvoted_member_does_not_report_a_repair_in_progress() {
-    for (finding, reason, repairs) in [
+    for (fault, reason, repairs) in [
         (DataFault::Outvoted("outvoted".to_owned()), "outvoted", 0),
         (DataFault::Damage(damage(DamageKind::Store)), "needs_peers", 1),
     ] {
         let member = Stopped::with_data(&[]);
-        member.prepare(&mut member.start(Some(finding))).await;
-        let metrics = member.pages.take().unwrap().metrics();
+        member.prepare(&mut member.start(Some(fault))).await;
+        let metrics = member.endpoints.take().unwrap().metrics();
         assert_has(
             &metrics,
             &format!("etched_member_state{{reason=\"{reason}\",state=\"waiting\"}} 1\n"),
         );
         assert_has(&metrics, &format!("\netched_repair_in_progress {repairs}\n"));
         assert_has(&metrics, "\netcd_server_has_leader 0\n");
-        let asked = String::from_utf8(member.others.last_body().to_vec()).unwrap();
+        let request_body = String::from_utf8(member.others.last_body().to_vec()).unwrap();
         assert_eq!(
-            asked.contains(&format!(r#""waiting":["{}"]"#, urls(1)[0])),
+            request_body.contains(&format!(r#""waiting":["{}"]"#, urls(1)[0])),
             repairs == 1,
-            "{asked}"
+            "{request_body}"
         );
     }
 }

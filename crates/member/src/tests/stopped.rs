@@ -17,7 +17,7 @@ use etched_wal::{Entry, HardState, SnapshotMark, Wal};
 use http::Response;
 use prost::Message as _;
 
-use super::fake_peers::{CLUSTER, Others, config, damage, history, member, urls};
+use super::fake_peers::{CLUSTER, FakePeers, config, damage, history, member, urls};
 use crate::peers::links::client::PeerClient;
 use crate::repair::evidence::damage::{DamageKind, DataFault};
 use crate::repair::evidence::files::{PeersFile, RepairFiles};
@@ -32,28 +32,29 @@ pub(super) const OLD_STORE: &[u8] = b"the old store";
 pub(super) struct Stopped {
     pub(super) config: Config,
     pub(super) files: RepairFiles<SimDisk>,
-    pub(super) others: Others,
+    pub(super) others: FakePeers,
     /// The time after which a start gives up.
-    pub(super) patience: Duration,
+    pub(super) stop_after: Duration,
     /// The peers that connect as soon as the member listens.
     pub(super) callers: Vec<u64>,
-    pub(super) pages: RefCell<Option<Arc<StandbyEndpoints>>>,
+    pub(super) endpoints: RefCell<Option<Arc<StandbyEndpoints>>>,
     pub(super) began: RefCell<Instant>,
     client: PeerClient,
 }
 
 impl Stopped {
-    pub(super) fn empty(flipped: &[Gate]) -> Self {
+    pub(super) fn empty(toggled_gates: &[Gate]) -> Self {
         super::captured_log::collect();
         let initial = |id| InitialMember { name: member(id).name, peer_urls: urls(id) };
-        let config = Config { initial_cluster: (1..=3).map(initial).collect(), ..config(flipped) };
-        let others = Others::default();
+        let config =
+            Config { initial_cluster: (1..=3).map(initial).collect(), ..config(toggled_gates) };
+        let others = FakePeers::default();
         Self {
             files: RepairFiles::new(SimDisk::new(), &config),
             client: PeerClient::new(others.clone()),
-            patience: Duration::from_secs(3),
+            stop_after: Duration::from_secs(3),
             callers: Vec::new(),
-            pages: RefCell::default(),
+            endpoints: RefCell::default(),
             began: clock::now().into(),
             config,
             others,
@@ -62,8 +63,8 @@ impl Stopped {
 
     /// Creates a member whose WAL has entries 5 to 10 of term 2, snapshot marks at 4 and 6, and a vote for member 3.
     /// The commit index is 8.
-    pub(super) fn with_data(flipped: &[Gate]) -> Self {
-        let stopped = Self::empty(flipped);
+    pub(super) fn with_data(toggled_gates: &[Gate]) -> Self {
+        let stopped = Self::empty(toggled_gates);
         let mut wal = stopped.create_log();
         let entries: Vec<_> =
             (5..=10).map(|index| Entry { term: 2, index, ..Entry::default() }).collect();
@@ -133,14 +134,14 @@ impl Stopped {
         store
     }
 
-    pub(super) fn start(&self, finding: Option<DataFault>) -> Start<'_, SimDisk> {
-        Start::new(&self.config, None, self.files.disk.clone(), finding, false).unwrap()
+    pub(super) fn start(&self, fault: Option<DataFault>) -> Start<'_, SimDisk> {
+        Start::new(&self.config, None, self.files.disk.clone(), fault, false).unwrap()
     }
 
     /// Returns "starts", "joins as ID", or the error.
     pub(super) async fn prepare(&self, start: &mut Start<'_, SimDisk>) -> String {
         self.began.replace(clock::now());
-        self.pages.take();
+        self.endpoints.take();
         match start.prepare(self).await.map(|context| context.joined) {
             Ok(None) => "starts".to_owned(),
             Ok(Some(joined)) => format!("joins as {}", joined.member_id),
@@ -166,14 +167,14 @@ impl StandbyHost for Stopped {
         &self.client
     }
 
-    fn listen(&self, pages: Arc<StandbyEndpoints>) -> Result<(), StartError> {
-        self.callers.iter().for_each(|id| pages.callers.add(&urls(*id)[0]));
-        assert!(self.pages.replace(Some(pages)).is_none(), "the port is in use");
+    fn listen(&self, endpoints: Arc<StandbyEndpoints>) -> Result<(), StartError> {
+        self.callers.iter().for_each(|id| endpoints.callers.add(&urls(*id)[0]));
+        assert!(self.endpoints.replace(Some(endpoints)).is_none(), "the port is in use");
         Ok(())
     }
 
     fn should_stop(&self) -> bool {
-        self.waited() >= self.patience
+        self.waited() >= self.stop_after
     }
 
     fn open_store(

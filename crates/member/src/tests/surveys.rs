@@ -5,8 +5,8 @@ use std::time::Duration;
 use etched_cluster::member::Member;
 use http::Response;
 
-use super::fake_peers::{CLUSTER, Others, assert_has, history, member, removal, urls, view};
-use super::running::{caller, pass};
+use super::fake_peers::{CLUSTER, FakePeers, assert_has, history, member, removal, urls, view};
+use super::running::{caller, sleep_ms};
 use crate::peers::links::client::{CLUSTER_ID, PeerClient};
 use crate::repair::evidence::callers::UnknownPeers;
 use crate::repair::evidence::damage::DamageKind;
@@ -26,7 +26,7 @@ fn survey(view: ClusterView) -> Survey {
 
 #[tokio::test(start_paused = true)]
 async fn survey_describes_every_kind_of_peer_status() {
-    let others = Others::default();
+    let others = FakePeers::default();
     let members = serde_json::to_vec(&[member(1)]).unwrap();
     others.refuse(2, STATUS, 404);
     others.respond(
@@ -68,7 +68,7 @@ fn fork_is_active_only_if_its_cluster_has_a_leader_and_lists_this_member() {
     restored.restored = Some(1);
     let mut unserved = view(2);
     unserved.members[0].client_urls.clear();
-    for (view, at, is_apart, leads) in [
+    for (view, url_id, is_forked, is_active) in [
         (view(2), 1, true, true),
         (view(2), 4, true, false),
         (ClusterView { has_leader: false, ..view(2) }, 1, true, false),
@@ -77,8 +77,15 @@ fn fork_is_active_only_if_its_cluster_has_a_leader_and_lists_this_member() {
         (unserved, 1, false, false),
     ] {
         let survey = survey(view);
-        assert_eq!(survey.forked_peer_urls(caller(1), &restored), urls(2)[..usize::from(is_apart)]);
-        assert_eq!(survey.has_active_fork(caller(1), &urls(at), &restored), leads, "{survey:?}");
+        assert_eq!(
+            survey.forked_peer_urls(caller(1), &restored),
+            urls(2)[..usize::from(is_forked)]
+        );
+        assert_eq!(
+            survey.has_active_fork(caller(1), &urls(url_id), &restored),
+            is_active,
+            "{survey:?}"
+        );
     }
 }
 
@@ -131,25 +138,25 @@ fn removal_is_foreign_only_if_a_response_shows_another_cluster() {
 
 #[test]
 fn history_retains_the_entries_needed_to_detect_a_fork() {
-    let of = |entries: &[(u64, u64, u32)]| {
+    let history_of = |entries: &[(u64, u64, u32)]| {
         let mut history = LogHistory::default();
         entries.iter().for_each(|(index, term, sum)| history.record(*index, *term, Some(*sum)));
         history
     };
-    let own = of(&[(4, 2, 1), (5, 2, 1), (6, 3, 1), (7, 3, 1)]);
-    assert_eq!(own.to_persistent(), of(&[(4, 2, 1), (5, 2, 1), (6, 3, 1)]));
-    let mut joined = of(&[(9, 3, 1)]);
+    let own = history_of(&[(4, 2, 1), (5, 2, 1), (6, 3, 1), (7, 3, 1)]);
+    assert_eq!(own.to_persistent(), history_of(&[(4, 2, 1), (5, 2, 1), (6, 3, 1)]));
+    let mut joined = history_of(&[(9, 3, 1)]);
     joined.inherit(&own);
-    assert!(joined.contradicts(&of(&[(4, 2, 9)])));
+    assert!(joined.contradicts(&history_of(&[(4, 2, 9)])));
     for (end, keeps_request) in [(5, false), (6, true), (7, true)] {
-        let mut cut = history(1, 4);
-        cut.record(6, 2, Some(1));
-        cut.truncate(end, 2);
-        assert_eq!(cut.contradicts(&of(&[(6, 2, 9)])), keeps_request);
+        let mut truncated = history(1, 4);
+        truncated.record(6, 2, Some(1));
+        truncated.truncate(end, 2);
+        assert_eq!(truncated.contradicts(&history_of(&[(6, 2, 9)])), keeps_request);
     }
-    let long = of(&(2..=26).map(|term| (term, term, 1)).collect::<Vec<_>>());
+    let long = history_of(&(2..=26).map(|term| (term, term, 1)).collect::<Vec<_>>());
     assert_eq!(
-        [3, 4, 5].map(|term| long.contradicts(&of(&[(term, term, 9)]))),
+        [3, 4, 5].map(|term| long.contradicts(&history_of(&[(term, term, 9)]))),
         [true, false, true]
     );
 }
@@ -175,14 +182,14 @@ fn unknown_peers_are_validated_deduplicated_and_bounded() {
 #[tokio::test(start_paused = true)]
 async fn peer_is_under_repair_until_it_reconnects_or_times_out() {
     let state = RepairState::new(PeersFile::default(), Vec::new(), None);
-    let asked = clock::now();
+    let marked_at = clock::now();
     (2..=4).for_each(|id| state.mark_under_repair(id));
-    pass(29_000).await;
+    sleep_ms(29_000).await;
     assert_eq!(
-        state.peers_under_repair(|id| [asked, clock::now()].get(id as usize - 2).copied()),
+        state.peers_under_repair(|id| [marked_at, clock::now()].get(id as usize - 2).copied()),
         [2, 4]
     );
-    pass(1000).await;
+    sleep_ms(1000).await;
     assert_eq!(state.peers_under_repair(|_| None), [0; 0]);
 }
 
@@ -205,7 +212,7 @@ fn nonces_differ_and_the_join_secret_is_redacted() {
 async fn survey_accepts_a_status_only_from_the_owner_of_the_url() {
     let waits_at = |id| Status::Standby(Standby { peer_urls: urls(id), ..Standby::default() });
     let elsewhere = ClusterView { members: vec![member(7)], ..view(7) };
-    for (who, status, is_believed) in [
+    for (case, status, is_accepted) in [
         ("the member", Status::Running(view(2)), true),
         ("the member in standby", waits_at(2), true),
         ("the member under a new URL", Status::Running(elsewhere.clone()), true),
@@ -216,16 +223,20 @@ async fn survey_accepts_a_status_only_from_the_owner_of_the_url() {
         ),
         ("another member", Status::Running(view(3)), false),
         ("another member in standby", waits_at(3), false),
-        ("a neighbour", Status::Running(ClusterView { cluster_id: 1, ..elsewhere }), false),
+        (
+            "a member of another cluster",
+            Status::Running(ClusterView { cluster_id: 1, ..elsewhere }),
+            false,
+        ),
     ] {
-        let others = Others::default();
+        let others = FakePeers::default();
         others.set_response(2, STATUS, &status);
         let client = PeerClient::new(others);
         let request = StatusRequest::default();
         let survey =
             Survey::collect(&client, Some(CLUSTER), &[urls(2)], &request, Duration::from_secs(1))
                 .await;
-        assert_eq!(survey.0[0].1.is_ok(), is_believed, "{who}");
+        assert_eq!(survey.0[0].1.is_ok(), is_accepted, "{case}");
     }
 }
 

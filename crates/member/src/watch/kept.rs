@@ -27,7 +27,9 @@ impl KeptWatches {
     /// Continues the watches on the store of `reader`, before any entry is applied to it. Returns `None` if the hub had
     /// to be closed instead.
     pub(crate) fn resume(self, reader: &Reader, users: &Arc<Users>) -> Option<(Arc<Hub>, CatchUp)> {
-        let hash = |users: &Users, name: &str| users.password(name).ok().and_then(|it| it.hash);
+        let hash = |users: &Users, name: &str| {
+            users.password(name).ok().and_then(|password| password.hash)
+        };
         let wakes = self.hub.recheck_permissions(|user, key, range_end| {
             if !users.is_enabled() {
                 return Access::Full;

@@ -23,7 +23,7 @@ pub fn watch_refusal(error: Error) -> String {
 
 impl Authorizer {
     /// Creates a watch that receives only events that its user may read. The token is checked only at creation. As in
-    /// etcd, an invalid start revision is rejected first. For `seen`, see [`Stream::create_after`].
+    /// etcd, an invalid start revision is rejected first. For `seen_revision`, see [`Stream::create_after`].
     ///
     /// # Errors
     /// The outer error means that permission is denied, or that the member is restarting, and no response is queued on
@@ -32,11 +32,11 @@ impl Authorizer {
         &self,
         stream: &Stream,
         credentials: &Credentials,
-        seen: i64,
+        seen_revision: i64,
         create: &WatchCreateRequest,
     ) -> Result<Result<i64, WatchCreateError>, Error> {
         if create.start_revision < 0 {
-            return Ok(stream.create_after(seen, create));
+            return Ok(stream.create_after(seen_revision, create));
         }
         let caller = self.caller(credentials)?;
         let user = match caller.username.as_str() {
@@ -44,7 +44,7 @@ impl Authorizer {
             "" => credentials.certificate_user().unwrap_or_default(),
             user => user,
         };
-        stream.create_for(user, seen, create, || {
+        stream.create_for(user, seen_revision, create, || {
             // The next run may already have checked the hub's watches against newer users.
             if self.lifecycle.is_restarting() {
                 return Err(Error::Stopped);

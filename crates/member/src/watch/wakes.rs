@@ -69,7 +69,8 @@ impl StreamWakers {
             let thread = &self.0[group];
             {
                 let mut waiting = thread.waiting.lock();
-                while let Some((_, waker)) = wakes.next_if(|(of, _)| *of == group) {
+                while let Some((_, waker)) = wakes.next_if(|(waker_group, _)| *waker_group == group)
+                {
                     waiting.wakers.push(waker);
                 }
                 waiting.requested += u64::from(wants_ack);
@@ -78,9 +79,9 @@ impl StreamWakers {
         }
     }
 
-    /// Wakes the streams of network thread `number` on that thread, and never returns.
-    pub async fn run(&self, number: usize) {
-        let thread = &self.0[number];
+    /// Wakes the streams of network thread `thread_index` on that thread, and never returns.
+    pub async fn run(&self, thread_index: usize) {
+        let thread = &self.0[thread_index];
         let mut wakers = Vec::new();
         loop {
             thread.arrived.notified().await;
@@ -125,7 +126,8 @@ mod tests {
 
     #[test]
     fn wake_and_wait_returns_after_all_streams_were_polled() {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().build().expect("the runtime builds");
         let local = LocalSet::new();
         let streams = Arc::new(StreamWakers::new(1));
         let (hub, _) = Hub::new(1, 0);
@@ -136,7 +138,7 @@ mod tests {
             let seen = Rc::clone(&seen);
             stream
                 .create(&WatchCreateRequest { start_revision: 1, ..Default::default() })
-                .expect("created");
+                .expect("the watch is created");
             local.spawn_local(async move {
                 let mut out = Vec::new();
                 let header = ResponseHeader::default();
@@ -161,7 +163,7 @@ mod tests {
             while !waiter.is_finished() {
                 yield_now().await;
             }
-            waiter.join().expect("served");
+            waiter.join().expect("the waiter does not panic");
             assert_eq!(seen.get(), 20);
         });
     }
@@ -172,7 +174,7 @@ mod tests {
         streams.wake_and_wait(WakeList::default(), LONG);
         assert!(
             streams.0.iter().all(|thread| thread.waiting.lock().requested == 0),
-            "nobody to be woken"
+            "no wake-up is requested"
         );
     }
 }

@@ -58,8 +58,8 @@ pub async fn time_to_live(
     id: i64,
     keys: bool,
 ) -> Result<Option<pb::LeaseTimeToLiveResponse>, Error> {
-    let asked = pb::LeaseTimeToLiveRequest { id, keys };
-    let request = LeaseInternalRequest { lease_time_to_live_request: Some(asked) };
+    let ttl_request = pb::LeaseTimeToLiveRequest { id, keys };
+    let request = LeaseInternalRequest { lease_time_to_live_request: Some(ttl_request) };
     let mut peer_request = PeerRequest::post(LEASES_INTERNAL, request.encode_to_vec());
     peer_request.content_type = Some(PROTOBUF);
     peer_request.idempotent = true;
@@ -133,15 +133,15 @@ pub(crate) async fn forward_to_leader<T>(
         let leader_id = MemberId::new(leader.id);
         let client = member.identity.client_for(leader.id);
         for url in &leader.peer_urls {
-            let wait = deadline.saturating_duration_since(Instant::now());
+            let timeout = deadline.saturating_duration_since(Instant::now());
             let response = tokio::select! {
                 biased;
                 // A frozen or unreachable leader would otherwise block the request until it times out.
                 _ = leader_other_than(&member.cluster, &member.raft, leader_id), if peer_request.idempotent => break,
-                response = client.request(url, peer_request.clone(), wait) => response.ok(),
+                response = client.request(url, peer_request.clone(), timeout) => response.ok(),
             };
-            if let Some(LeaderResponse::Done(answer)) = response.map(&classify) {
-                return answer;
+            if let Some(LeaderResponse::Done(result)) = response.map(&classify) {
+                return result;
             }
         }
         if Instant::now() + BACKOFF_MAX >= deadline {
@@ -169,8 +169,8 @@ async fn leader_other_than(
             changed.await;
             continue;
         };
-        let known = cluster.read().members.get(&id.get()).cloned();
-        match known {
+        let member = cluster.read().members.get(&id.get()).cloned();
+        match member {
             Some(leader) => return leader,
             // This member has not applied the entry that adds the leader yet.
             None => sleep(BACKOFF_MAX).await,

@@ -97,11 +97,11 @@ async fn check_when_confirmed<T>(
     check: &impl Fn() -> Result<T, Error>,
 ) -> Result<T, Error> {
     let user = || member.authorizer.caller(credentials).unwrap_or_default().username;
-    let mut asked = None;
+    let mut last_version = None;
     loop {
         sleep(ASK_AFTER).await;
         let version = AuthVersion::of(member.auth.users());
-        if member.raft.is_leader() || asked.replace(version) == Some(version) {
+        if member.raft.is_leader() || last_version.replace(version) == Some(version) {
             continue;
         }
         let name = user();

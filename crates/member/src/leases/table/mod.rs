@@ -18,7 +18,7 @@ pub struct Leases {
     /// For each network thread, the time up to which leases may expire, see [`crate::leases::pulse`].
     pub(crate) expiry_limits: Mutex<Vec<Option<Duration>>>,
     /// The network threads whose pulse is suspended. Lock this only while holding the lessor's lock.
-    pub(crate) resting_pulses: Mutex<Vec<(usize, oneshot::Sender<Duration>)>>,
+    pub(crate) parked_pulses: Mutex<Vec<(usize, oneshot::Sender<Duration>)>>,
     /// Woken after each batch that revoked a lease.
     pub(crate) revoked: Notify,
 }
@@ -30,7 +30,7 @@ impl Leases {
             lessor,
             renewals: Mutex::default(),
             expiry_limits,
-            resting_pulses: Mutex::default(),
+            parked_pulses: Mutex::default(),
             revoked: Notify::new(),
         }
     }

@@ -19,21 +19,21 @@ pub type ChunkReceiver = mpsc::Receiver<Option<Bytes>>;
 pub type ResponseFuture<'a, B> = BoxFuture<'a, Result<Response<B>, Error>>;
 
 pub trait PeerHttp: Send + Sync {
-    /// Sends a request, and waits up to `wait` for the response. An `idempotent` request may be delivered twice.
+    /// Sends a request, and waits up to `timeout` for the response. An `idempotent` request may be delivered twice.
     fn request<'a>(
         &'a self,
         url: &'a str,
         request: Request<Bytes>,
         idempotent: bool,
-        wait: Duration,
+        timeout: Duration,
     ) -> ResponseFuture<'a, Bytes>;
 
-    /// Sends a request whose response may be large. Fails if no data is transferred for `idle`.
+    /// Sends a request whose response may be large. Fails if no data is transferred for `idle_timeout`.
     fn download<'a>(
         &'a self,
         url: &'a str,
         request: Request<Bytes>,
-        idle: Duration,
+        idle_timeout: Duration,
     ) -> ResponseFuture<'a, ChunkReceiver>;
 }
 
@@ -43,11 +43,11 @@ impl PeerHttp for Dialer {
         url: &'a str,
         request: Request<Bytes>,
         idempotent: bool,
-        wait: Duration,
+        timeout: Duration,
     ) -> ResponseFuture<'a, Bytes> {
         match idempotent {
-            true => Box::pin(self.request_idempotent(url, request, wait)),
-            false => Box::pin(self.request(url, request, wait)),
+            true => Box::pin(self.request_idempotent(url, request, timeout)),
+            false => Box::pin(self.request(url, request, timeout)),
         }
     }
 
@@ -55,20 +55,20 @@ impl PeerHttp for Dialer {
         &'a self,
         url: &'a str,
         request: Request<Bytes>,
-        idle: Duration,
+        idle_timeout: Duration,
     ) -> ResponseFuture<'a, ChunkReceiver> {
         Box::pin(async move {
-            let (head, mut body) = self.download(url, request, idle).await?.into_parts();
-            let (sender, pieces) = mpsc::channel(CHANNEL_CAPACITY);
+            let (head, mut body) = self.download(url, request, idle_timeout).await?.into_parts();
+            let (sender, chunks) = mpsc::channel(CHANNEL_CAPACITY);
             tokio::spawn(async move {
-                while let Ok(piece) = body.chunk().await {
-                    let is_last = piece.is_none();
-                    if sender.send(piece).await.is_err() || is_last {
+                while let Ok(chunk) = body.chunk().await {
+                    let is_last = chunk.is_none();
+                    if sender.send(chunk).await.is_err() || is_last {
                         break;
                     }
                 }
             });
-            Ok(Response::from_parts(head, pieces))
+            Ok(Response::from_parts(head, chunks))
         })
     }
 }

@@ -168,12 +168,14 @@ impl PeerClient {
         &self,
         urls: &[String],
         request: &PeerRequest,
-        idle: Duration,
+        idle_timeout: Duration,
     ) -> Result<Response<ChunkReceiver>, Error> {
         let mut response = Err(Error::Url("no valid URLs given".to_owned()));
         for url in urls {
-            response =
-                self.calls.download(url, request.to_http(self.recipient.clone())?, idle).await;
+            response = self
+                .calls
+                .download(url, request.to_http(self.recipient.clone())?, idle_timeout)
+                .await;
             if response.is_ok() {
                 break;
             }
@@ -193,7 +195,10 @@ impl PeerClient {
                 Ok(peer_response) => return Some(peer_response),
                 Err(_) if !self.warns => {}
                 Err(error) => {
-                    let id = self.recipient.as_ref().map(|it| format!("{:x}", it.member_id));
+                    let id = self
+                        .recipient
+                        .as_ref()
+                        .map(|recipient| format!("{:x}", recipient.member_id));
                     tracing::warn!(address = url, "remote-member-id" = id, error = %error, "failed to reach the peer URL");
                 }
             }
@@ -214,40 +219,44 @@ mod tests {
 
     fn run<T>(work: impl Future<Output = T>) -> T {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.expect("a runtime").block_on(work)
+        runtime.expect("the runtime builds").block_on(work)
     }
 
     #[test]
     fn request_any_uses_the_first_reachable_url() {
         run(async {
             // This socket reserves the port, so that no other process can listen on it.
-            let deaf = TcpSocket::new_v4().expect("a socket");
-            deaf.bind("127.0.0.1:0".parse().expect("an address")).expect("a port");
-            let nobody = format!("http://{}", deaf.local_addr().expect("bound"));
-            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-            let somebody = format!("http://{}", listener.local_addr().expect("bound"));
+            let unlistened = TcpSocket::new_v4().expect("the socket opens");
+            unlistened
+                .bind("127.0.0.1:0".parse().expect("the address is valid"))
+                .expect("a port is free");
+            let dead_url =
+                format!("http://{}", unlistened.local_addr().expect("the socket is bound"));
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+            let live_url =
+                format!("http://{}", listener.local_addr().expect("the socket is bound"));
             let serve = async {
-                let (mut stream, _) = listener.accept().await.expect("a connection");
+                let (mut stream, _) = listener.accept().await.expect("the client connects");
                 let mut head = vec![0; 4096];
                 let mut read = 0;
                 while !head[..read].ends_with(b"body") {
-                    read += stream.read(&mut head[read..]).await.expect("a request");
+                    read += stream.read(&mut head[read..]).await.expect("the request is read");
                 }
                 let response = b"HTTP/1.1 412 No\r\nX-A: b\r\nContent-Length: 2\r\n\r\nno";
-                stream.write_all(response).await.expect("taken");
+                stream.write_all(response).await.expect("the response is written");
                 String::from_utf8_lossy(&head[..read]).into_owned()
             };
             let peer_client = PeerClient::default();
             let mut peer_request = PeerRequest::post("/leases", Bytes::from_static(b"body"));
             peer_request.content_type = Some("application/protobuf");
-            let urls = [nobody, somebody];
-            let (asked, peer_response) =
+            let urls = [dead_url, live_url];
+            let (received, peer_response) =
                 tokio::join!(serve, peer_client.request_any(&urls, &peer_request, WAIT));
-            let peer_response = peer_response.expect("an answer");
+            let peer_response = peer_response.expect("a response arrives");
             assert_eq!((peer_response.status.as_u16(), &peer_response.body[..]), (412, &b"no"[..]));
             assert_eq!(peer_response.headers["x-a"], "b");
-            assert!(asked.starts_with("POST /leases HTTP/1.1\r\n"), "{asked}");
-            assert!(asked.contains("content-type: application/protobuf\r\n"), "{asked}");
+            assert!(received.starts_with("POST /leases HTTP/1.1\r\n"), "{received}");
+            assert!(received.contains("content-type: application/protobuf\r\n"), "{received}");
         });
     }
 
@@ -256,16 +265,19 @@ mod tests {
         run(async {
             let busy = PeerClient::default();
             let other = PeerClient::default();
-            let _turns =
-                busy.permits.acquire_many(IN_FLIGHT_MAX as u32).await.expect("all of them");
+            let _permits = busy
+                .permits
+                .acquire_many(IN_FLIGHT_MAX as u32)
+                .await
+                .expect("the semaphore is open");
             // The first client gets no permit. The second gets one, and then fails because the URL has no port.
-            let ask = async |client: &PeerClient| {
+            let times_out = async |client: &PeerClient| {
                 let peer_request = PeerRequest::get("/version");
                 let response =
                     client.request("http://127.0.0.1", peer_request, Duration::from_millis(1));
                 matches!(response.await, Err(Error::Timeout("a turn")))
             };
-            assert_eq!((ask(&busy).await, ask(&other).await), (true, false));
+            assert_eq!((times_out(&busy).await, times_out(&other).await), (true, false));
         });
     }
 

@@ -37,19 +37,19 @@ impl ReceivedSnapshots {
         &self,
         disk: &D,
         index: u64,
-        unfinished: &Path,
+        temp_path: &Path,
         directory: &Path,
         prepared: Option<PreparedIndex>,
     ) -> io::Result<()> {
-        let mut announced = self.stores.lock();
-        let renamed = disk.rename(unfinished, &snapshot_path(directory, index));
+        let mut stores = self.stores.lock();
+        let renamed = disk.rename(temp_path, &snapshot_path(directory, index));
         // Drop all earlier key indexes, for two reasons. An older store with this name may have been replaced even if
         // the rename returned an error. Also, keeping only the newest key index saves memory.
-        announced.values_mut().for_each(|other| other.prepared = None);
+        stores.values_mut().for_each(|other| other.prepared = None);
         renamed?;
-        let announcement = announced.entry(index).or_default();
-        announcement.messages += 1;
-        announcement.prepared = prepared;
+        let store = stores.entry(index).or_default();
+        store.messages += 1;
+        store.prepared = prepared;
         Ok(())
     }
 
@@ -74,11 +74,11 @@ impl ReceivedSnapshots {
 
     /// Called when raft has refused a snapshot message. Removes the store if there is no other message for it.
     pub fn discard<D: Disk>(&self, disk: &D, index: u64, directory: &Path) {
-        let mut announced = self.stores.lock();
-        let Some(announcement) = announced.get_mut(&index) else { return };
-        announcement.messages -= 1;
-        if announcement.messages == 0 {
-            announced.remove(&index);
+        let mut stores = self.stores.lock();
+        let Some(store) = stores.get_mut(&index) else { return };
+        store.messages -= 1;
+        if store.messages == 0 {
+            stores.remove(&index);
             match disk.remove(&snapshot_path(directory, index)) {
                 Ok(()) => tracing::info!(
                     "snapshot-index" = index,

@@ -79,10 +79,10 @@ impl RaftHandle {
         }
     }
 
-    /// Takes over the clients that `former` has left waiting when it received a snapshot. Each gets its response if its
-    /// entry follows the snapshot, and times out otherwise. Call this before the raft thread starts.
-    pub fn adopt_waiters(&self, former: &Self) {
-        self.inbox.append(&mut former.unanswered.lock());
+    /// Takes over the clients that `previous` has left waiting when it received a snapshot. Each gets its response if
+    /// its entry follows the snapshot, and times out otherwise. Call this before the raft thread starts.
+    pub fn adopt_waiters(&self, previous: &Self) {
+        self.inbox.append(&mut previous.unanswered.lock());
     }
 
     /// Fails the clients that were left waiting for the next run, because there is none.
@@ -124,16 +124,16 @@ impl RaftHandle {
         self.inbox.push(Event::Failed(Box::new(error)));
     }
 
-    /// Waits until the current leader (`None` if there is no leader) satisfies `fits`. Returns false if the deadline
-    /// passes first.
+    /// Waits until the current leader (`None` if there is no leader) satisfies `is_expected`. Returns false if the
+    /// deadline passes first.
     pub(crate) async fn wait_for_leader(
         &self,
         deadline: Instant,
-        fits: impl Fn(Option<MemberId>) -> bool,
+        is_expected: impl Fn(Option<MemberId>) -> bool,
     ) -> bool {
         loop {
             let changed = self.leader_changed.notified();
-            if fits(self.leader()) {
+            if is_expected(self.leader()) {
                 return true;
             }
             if timeout_at(deadline, changed).await.is_err() {
@@ -176,14 +176,15 @@ impl RaftHandle {
 
     /// Updates [`Self::is_learner`] after a change of the members.
     pub(crate) fn update_is_learner(&self, cluster: &Cluster) {
-        let is_learner = cluster.members.get(&self.member_id).is_some_and(|own| own.is_learner);
+        let is_learner =
+            cluster.members.get(&self.member_id).is_some_and(|member| member.is_learner);
         self.status.is_learner.store(is_learner, Ordering::Relaxed);
     }
 
     pub fn log_position(&self) -> LogPosition {
         let status = &self.status;
-        let [commit, term, applied] =
-            [&status.commit, &status.term, &status.applied].map(|at| at.load(Ordering::Acquire));
+        let [commit, term, applied] = [&status.commit, &status.term, &status.applied]
+            .map(|value| value.load(Ordering::Acquire));
         LogPosition { term, commit, applied }
     }
 

@@ -153,7 +153,9 @@ mod tests {
                 seen += 1;
             }
         }
-        producers.into_iter().for_each(|producer| producer.join().expect("a producer"));
+        producers
+            .into_iter()
+            .for_each(|producer| producer.join().expect("the producer does not panic"));
         assert!(inbox.queue.lock().events.is_empty());
     }
 

@@ -58,9 +58,9 @@ pub(crate) fn record(disk: &impl Disk, dir: &Path, member: u64, commit: u64, las
     if let Err(error) = (LostEntries { index: commit, witness: None }).write(disk, dir) {
         tracing::error!(error = %error, "cannot record the loss of entries; do not start this member again");
     }
-    let found = format!("{MARKER_PREFIX}{commit}, but its raft log ends at {last}");
-    tracing::error!(error = found, "this member has an older copy of its data");
-    format!("{found}. {}", advice(member, None))
+    let error_text = format!("{MARKER_PREFIX}{commit}, but its raft log ends at {last}");
+    tracing::error!(error = error_text, "this member has an older copy of its data");
+    format!("{error_text}. {}", advice(member, None))
 }
 
 /// Returns whether the WAL directory `dir` contains the marker file for lost entries.

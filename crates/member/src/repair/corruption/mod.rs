@@ -55,7 +55,7 @@ struct CompactionProgress {
 
 impl CompactionProgress {
     fn note_missing(&mut self, revision: i64, now: Instant) {
-        if self.missing.is_none_or(|(known, _)| known < revision) {
+        if self.missing.is_none_or(|(missing_revision, _)| missing_revision < revision) {
             self.missing = Some((revision, now));
         }
     }
@@ -87,14 +87,14 @@ pub async fn initial_check(state: &MemberState) -> Result<(), StartError> {
     if !state.config.has(Gate::InitialCorruptCheck) {
         return Ok(());
     }
-    let own = format!("{:x}", state.member_id);
+    let local_id = format!("{:x}", state.member_id);
     let timeout = state.config.request_timeout();
-    tracing::info!("local-member-id" = own, ?timeout, "starting initial corruption check");
+    tracing::info!("local-member-id" = local_id, ?timeout, "starting initial corruption check");
     let CurrentHash { hash: first, has_live_keys: comparable } =
-        hash_now(&state.store, &state.reader, &state.metrics).map_err(|missed| {
+        hash_now(&state.store, &state.reader, &state.metrics).map_err(|error| {
             StartError::NoHash {
-                member: own.clone(),
-                reason: match missed {
+                member: local_id.clone(),
+                reason: match error {
                     CheckError::Temporary(reason) | CheckError::Unreadable(reason) => reason,
                     CheckError::Stopping => "the member is stopping".to_owned(),
                 },
@@ -103,9 +103,12 @@ pub async fn initial_check(state: &MemberState) -> Result<(), StartError> {
     let results = peer_hashes::fetch_all(state, first.revision).await;
     let hashes = LocalHashes { id: state.member_id, first, second: first, comparable };
     if verdict::is_inconsistent(&hashes, &results) {
-        return Err(StartError::Inconsistent { member: own });
+        return Err(StartError::Inconsistent { member: local_id });
     }
-    tracing::info!("local-member-id" = own, "initial corruption checking passed; no corruption");
+    tracing::info!(
+        "local-member-id" = local_id,
+        "initial corruption checking passed; no corruption"
+    );
     Ok(())
 }
 
@@ -115,8 +118,8 @@ pub async fn run_periodic_checks(member: Arc<MemberState>, mut stop: watch::Rece
     if interval.is_zero() {
         return;
     }
-    let own = format!("{:x}", member.member_id);
-    tracing::info!("local-member-id" = own, ?interval, "enabled corruption checking");
+    let local_id = format!("{:x}", member.member_id);
+    tracing::info!("local-member-id" = local_id, ?interval, "enabled corruption checking");
     while crate::state::background::wait_unless_stopped(interval, &mut stop).await {
         if !member.raft.is_leader() {
             continue;
@@ -206,17 +209,17 @@ async fn check_compactions(member: &MemberState, progress: &mut CompactionProgre
     if progress.has_timed_out(newest, clock::now()) {
         return;
     }
-    let own = format!("{:x}", member.member_id);
+    let local_id = format!("{:x}", member.member_id);
     let timeout = member.config.request_timeout();
-    tracing::info!("local-member-id" = own, ?timeout, "starting compact hash check");
+    tracing::info!("local-member-id" = local_id, ?timeout, "starting compact hash check");
     let mut count = hashes.len();
-    let mut alone = true;
-    for (number, hash) in hashes.iter().rev().enumerate() {
+    let mut is_single_member = true;
+    for (position, hash) in hashes.iter().rev().enumerate() {
         let results = peer_hashes::fetch_all(member, hash.revision).await;
         if results.is_empty() {
             continue;
         }
-        alone = false;
+        is_single_member = false;
         match verdict::compare(member.member_id, hash, &results) {
             Comparison::Partial { checked: count, has_begun } => {
                 if has_begun {
@@ -246,10 +249,10 @@ async fn check_compactions(member: &MemberState, progress: &mut CompactionProgre
                 }
             }
         }
-        count = number + 1;
+        count = position + 1;
         break;
     }
-    if alone {
+    if is_single_member {
         progress.checked = newest;
     }
     tracing::info!("number-of-hashes-checked" = count, "finished compaction hash check");
@@ -263,9 +266,9 @@ async fn check(member: &Arc<MemberState>) -> Result<(), CheckError> {
     let read = member.raft.mailbox().read_index(member.config.request_timeout()).await;
     read.map_err(|error| CheckError::Temporary(error.status().1.to_owned()))?;
     let second = hash_on_thread(member).await?.hash;
-    let own = LocalHashes { id: member.member_id, first, second, comparable };
-    if let Some(accused) = verdict::find_corrupt_member(&own, &results) {
-        member.alarms.raise_alarm_for(accused, AlarmType::Corrupt);
+    let local = LocalHashes { id: member.member_id, first, second, comparable };
+    if let Some(corrupt_id) = verdict::find_corrupt_member(&local, &results) {
+        member.alarms.raise_alarm_for(corrupt_id, AlarmType::Corrupt);
     }
     let checked = results.iter().filter(|results| results.response.is_ok()).count();
     tracing::info!("number-of-peers-checked" = checked, "finished peer corruption check");
@@ -335,26 +338,29 @@ mod tests {
     #[test]
     fn contradicting_hashes_raise_a_corrupt_alarm_that_rejects_writes() {
         let disk = SimDisk::new();
-        let booted = testing::start_as(&disk, testing::config()).expect("a fresh member");
-        testing::with_member(booted, async |member, _| {
-            put(&member, "k", b"v").await.expect("no alarm");
-            check(&member).await.expect("a sound store");
+        let parts = testing::start_as(&disk, testing::config()).expect("the member starts");
+        testing::with_member(parts, async |member, _| {
+            put(&member, "k", b"v").await.expect("no alarm is active");
+            check(&member).await.expect("the store is intact");
             let CurrentHash { hash, has_live_keys } =
-                hash_now(&member.store, &member.reader, &member.metrics).expect("a sound store");
+                hash_now(&member.store, &member.reader, &member.metrics)
+                    .expect("the store is intact");
             assert!(has_live_keys, "there is a key");
-            put(&member, "k", b"v").await.expect("no alarm");
+            put(&member, "k", b"v").await.expect("no alarm is active");
             let second = KvHash { hash: !hash.hash, ..hash };
             let own = LocalHashes { id: member.member_id, first: hash, second, comparable: true };
-            let accused = verdict::find_corrupt_member(&own, &[]);
-            member.alarms.raise_alarm_for(accused.expect("a contradiction"), AlarmType::Corrupt);
+            let corrupt_id = verdict::find_corrupt_member(&own, &[]);
+            member
+                .alarms
+                .raise_alarm_for(corrupt_id.expect("the hashes differ"), AlarmType::Corrupt);
             // The alarm is in the log before this request.
             let refused = put(&member, "k", b"v").await;
             assert!(matches!(refused, Err(Error::Corrupt)), "{refused:?}");
             let alarm = (member.member_id, AlarmType::Corrupt as i32);
             assert!(member.cluster.read().alarms.contains(&alarm));
         });
-        let member = testing::start_as(&disk, testing::config()).expect("a member").state;
-        assert_eq!(member.cluster.read().alarms.len(), 1, "it is there after a start");
+        let member = testing::start_as(&disk, testing::config()).expect("the member starts").state;
+        assert_eq!(member.cluster.read().alarms.len(), 1, "the alarm survives a restart");
     }
 
     #[test]
@@ -368,29 +374,29 @@ mod tests {
             checkpoint_log_bytes: u64::MAX,
             ..testing::config()
         };
-        let member = || testing::start_as(&disk, config.clone()).expect("a member");
+        let member = || testing::start_as(&disk, config.clone()).expect("the member starts");
         testing::with_member(member(), async |state, _| {
             for key in 0..40_u64 {
                 let value = etched_sim::Rng::new(key).bytes(100_000);
-                put(&state, &key.to_string(), &value).await.expect("no alarm");
+                put(&state, &key.to_string(), &value).await.expect("no alarm is active");
             }
         });
-        let booted = member();
+        let parts = member();
         // Count the pages now. Otherwise the flusher would count them later, and would detect the damage before the
         // check does.
-        booted.state.store.count_pages().expect("a sound file");
-        let mut bytes = disk.read(DB.as_ref()).expect("the store's file");
+        parts.state.store.count_pages().expect("the file is intact");
+        let mut bytes = disk.read(DB.as_ref()).expect("the database file exists");
         for key in 0..40_u64 {
             // Damage more values than the cache holds, so that some of them must be read from the file again.
             let value = etched_sim::Rng::new(key).bytes(100);
             let at = bytes.windows(value.len()).position(|window| window == value);
-            bytes[at.expect("its value") + 50] ^= 1;
+            bytes[at.expect("the value is in the file") + 50] ^= 1;
         }
-        disk.put(DB.as_ref(), &bytes).expect("a working disk");
-        testing::with_member(booted, async |state, mut end| {
+        disk.put(DB.as_ref(), &bytes).expect("the disk works");
+        testing::with_member(parts, async |state, mut end| {
             let (_stop, stopped) = watch::channel(false);
             run_periodic_checks(Arc::clone(&state), stopped).await;
-            end.wait_for(|ended| *ended).await.expect("the raft thread says so");
+            end.wait_for(|ended| *ended).await.expect("the raft thread signals its exit");
             // Inspect the recorded damage, because computing another hash would race with the shutdown.
             let damage = state.store.storage.damage();
             assert!(damage.as_ref().is_some_and(|line| line.contains(DB)), "{damage:?}");

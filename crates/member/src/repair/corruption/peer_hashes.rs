@@ -143,10 +143,10 @@ async fn fetch_from_member(
     urls: &[String],
     revision: i64,
 ) -> Result<PeerHash, PeerHashError> {
-    let mut last = Err(PeerHashError::Failed(String::new()));
+    let mut result = Err(PeerHashError::Failed(String::new()));
     for url in urls {
-        last = fetch(&member.config, member.cluster_id, client, url, revision).await;
-        let Err(error) = &last else { break };
+        result = fetch(&member.config, member.cluster_id, client, url, revision).await;
+        let Err(error) = &result else { break };
         tracing::warn!(
             "local-member-id" = %format!("{:x}", member.member_id),
             "requested-revision" = revision,
@@ -155,7 +155,7 @@ async fn fetch_from_member(
             "failed hash kv request"
         );
     }
-    last
+    result
 }
 
 async fn fetch(
@@ -169,7 +169,8 @@ async fn fetch(
     let mut peer_request = PeerRequest::get(HASH_KV);
     peer_request.body = Bytes::from(body);
     peer_request.content_type = Some("application/json");
-    let id = HeaderValue::from_str(&format!("{cluster_id:x}")).expect("hex digits");
+    let id = HeaderValue::from_str(&format!("{cluster_id:x}"))
+        .expect("hex digits are a valid header value");
     peer_request.headers.insert(CLUSTER_ID, id);
     match client.request(url, peer_request, config.request_timeout()).await {
         Ok(response) => parse_response(&response, revision),
@@ -233,13 +234,13 @@ pub async fn hash_with_permit(
     permits: &Arc<Semaphore>,
     revision: i64,
 ) -> Option<Result<(KvHash, i64), Error>> {
-    if let Some(kept) = state.reader.cached_hash(revision) {
-        return Some(Ok(kept));
+    if let Some(cached) = state.reader.cached_hash(revision) {
+        return Some(Ok(cached));
     }
     let member = Arc::clone(state);
-    let work = move |waits: &dyn Fn() -> bool| {
+    let work = move |is_awaited: &dyn Fn() -> bool| {
         let started = Instant::now();
-        let should_continue = || waits() && !member.store.flush.is_stopping();
+        let should_continue = || is_awaited() && !member.store.flush.is_stopping();
         let hashed = member.reader.hash_kv_while(revision, &should_continue);
         member.metrics.hash_rev.observe(started.elapsed().as_secs_f64());
         hashed
@@ -263,15 +264,15 @@ pub(crate) async fn spawn_with_permit<T: Send + 'static>(
 ) -> std::io::Result<Option<T>> {
     let permit = Arc::clone(permits).acquire_owned().await;
     let permit = permit.map_err(std::io::Error::other)?;
-    let (done, worked) = oneshot::channel();
+    let (done, result) = oneshot::channel();
     let work = move || {
-        let made = work(&|| !done.is_closed());
+        let output = work(&|| !done.is_closed());
         // The receiver may be gone.
-        let _ = done.send(made);
+        let _ = done.send(output);
         drop(permit);
     };
     lifecycle.threads.spawn("peer-hash", work)?;
-    Ok(worked.await.ok())
+    Ok(result.await.ok())
 }
 
 #[cfg(test)]
@@ -290,28 +291,34 @@ mod tests {
 
     async fn propose(member: &MemberState, kind: RequestKind, request: impl prost::Message) {
         let outcome = member.proposals.submit(NoCredentials, kind, &request.encode_to_vec()).await;
-        outcome.expect("a working disk").result.expect("applied");
+        outcome.expect("the disk works").result.expect("the request is applied");
     }
 
     #[test]
     fn cached_compaction_hash_is_served_without_a_permit() {
         let disk = SimDisk::new();
-        let booted = testing::start_as(&disk, testing::config()).expect("a fresh member");
-        testing::with_member(booted, async |member, _| {
+        let parts = testing::start_as(&disk, testing::config()).expect("the member starts");
+        testing::with_member(parts, async |member, _| {
             let put = pb::PutRequest { key: "k".into(), ..Default::default() };
             propose(&member, RequestKind::Put, put.clone()).await;
             let compact = pb::CompactionRequest { revision: 2, physical: false };
             propose(&member, RequestKind::Compaction, compact).await;
             let began = Instant::now();
             while member.reader.compaction_hashes().is_empty() {
-                assert!(began.elapsed() < Duration::from_secs(60), "no hash is kept");
+                assert!(began.elapsed() < Duration::from_secs(60), "no hash was cached");
                 propose(&member, RequestKind::Put, put.clone()).await;
             }
-            let permits = u32::try_from(PEER_HASHES_MAX).expect("few");
-            let _turns = member.peers.hash_permits.acquire_many(permits).await.expect("open");
+            let permits = u32::try_from(PEER_HASHES_MAX).expect("the limit fits in u32");
+            let _permits = member
+                .peers
+                .hash_permits
+                .acquire_many(permits)
+                .await
+                .expect("the semaphore is open");
             let response =
                 tokio::time::timeout(Duration::from_secs(60), hash_for_peer(&member, 2)).await;
-            let (hash, current) = response.expect("no turn is needed").expect("kept");
+            let (hash, current) =
+                response.expect("no permit is needed").expect("the hash is cached");
             assert_eq!((hash.revision, current), (2, member.reader.current_revision()));
         });
     }
@@ -319,32 +326,32 @@ mod tests {
     #[test]
     fn cancelled_request_holds_its_permit_until_the_worker_finishes() {
         let disk = SimDisk::new();
-        let booted = testing::start_as(&disk, testing::config()).expect("a fresh member");
-        testing::with_member(booted, async |member, _| {
-            let (begins, begun) = mpsc::channel();
-            let (end, ends) = mpsc::channel();
-            let work = move |waits: &dyn Fn() -> bool| {
-                begins.send(()).expect("the test is there");
-                ends.recv().expect("the test is there");
-                assert!(!waits(), "nobody is there any more");
-                begins.send(()).expect("the test is there");
+        let parts = testing::start_as(&disk, testing::config()).expect("the member starts");
+        testing::with_member(parts, async |member, _| {
+            let (step_sender, steps) = mpsc::channel();
+            let (release, released) = mpsc::channel();
+            let work = move |is_awaited: &dyn Fn() -> bool| {
+                step_sender.send(()).expect("the test holds the channel open");
+                released.recv().expect("the test holds the channel open");
+                assert!(!is_awaited(), "the request was cancelled");
+                step_sender.send(()).expect("the test holds the channel open");
             };
-            let asks = tokio::time::timeout(
+            let request = tokio::time::timeout(
                 Duration::from_millis(1),
                 spawn_with_permit(&member.lifecycle, &member.peers.hash_permits, work),
             );
-            assert!(asks.await.is_err(), "it hangs");
-            begun.recv().expect("a thread");
+            assert!(request.await.is_err(), "the request times out");
+            steps.recv().expect("the thread starts");
             assert_eq!(member.peers.hash_permits.available_permits(), PEER_HASHES_MAX - 1);
-            end.send(()).expect("the thread is there");
-            begun.recv().expect("it saw that");
+            release.send(()).expect("the worker is running");
+            steps.recv().expect("the worker saw the cancellation");
             let all = member.peers.hash_permits.acquire_many(PEER_HASHES_MAX as u32).await;
             assert!(all.is_ok());
         });
     }
 
     fn response(status: u16, body: &'static str) -> PeerResponse {
-        let status = StatusCode::from_u16(status).expect("a status");
+        let status = StatusCode::from_u16(status).expect("the status code is valid");
         PeerResponse {
             status,
             headers: HeaderMap::new(),
@@ -357,11 +364,11 @@ mod tests {
         let body = r#"{"header":{"revision":9},"hash":4294967295,"compact_revision":-1,"hash_revision":5}"#;
         let hashed = PeerHash { hash: u32::MAX, compact_revision: -1, current: 9 };
         assert_eq!(parse_response(&response(200, body), 5), Ok(hashed));
-        let none = PeerHash { hash: 0, compact_revision: 0, current: 0 };
+        let zero_hash = PeerHash { hash: 0, compact_revision: 0, current: 0 };
         assert_eq!(
             parse_response(&response(200, r#"{"header":{},"new":[1]}"#), 5),
-            Ok(none),
-            "zeros are left out"
+            Ok(zero_hash),
+            "omitted fields are zero"
         );
     }
 
@@ -376,8 +383,8 @@ mod tests {
             response(404, "no"),
             response(500, COMPACTED),
         ] {
-            let answer = parse_response(&response, 5);
-            assert!(matches!(answer, Err(PeerHashError::Failed(_))), "{response:?} {answer:?}");
+            let parsed = parse_response(&response, 5);
+            assert!(matches!(parsed, Err(PeerHashError::Failed(_))), "{response:?} {parsed:?}");
         }
         assert_eq!(
             parse_response(&response(400, "mvcc: required revision has been compacted\n"), 5),

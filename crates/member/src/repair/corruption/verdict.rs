@@ -31,9 +31,9 @@ fn contradict(first: &KvHash, second: &KvHash) -> bool {
 
 /// Returns the member for which a periodic check raises the alarm. If several members are corrupt, returns the first,
 /// as etcd does.
-pub(super) fn find_corrupt_member(own: &LocalHashes, results: &[PeerResult]) -> Option<u64> {
-    let mut accused = None;
-    let LocalHashes { first, second, .. } = own;
+pub(super) fn find_corrupt_member(local: &LocalHashes, results: &[PeerResult]) -> Option<u64> {
+    let mut corrupt_id = None;
+    let LocalHashes { first, second, .. } = local;
     if contradict(first, second) {
         tracing::warn!(
             "revision-1" = first.revision,
@@ -44,55 +44,55 @@ pub(super) fn find_corrupt_member(own: &LocalHashes, results: &[PeerResult]) -> 
             "hash-2" = second.hash,
             "found hash mismatch"
         );
-        accused = Some(own.id);
+        corrupt_id = Some(local.id);
     }
     for PeerResult { id, response, .. } in results {
-        let Ok(hashed) = response else { continue };
-        if proves_corruption(own, *id, hashed) {
-            accused = accused.or(Some(*id));
+        let Ok(peer_hash) = response else { continue };
+        if proves_corruption(local, *id, peer_hash) {
+            corrupt_id = corrupt_id.or(Some(*id));
         }
     }
-    accused
+    corrupt_id
 }
 
 /// Whether a response proves that a member is corrupt: its revision or compact revision is above the leader's, or its
 /// hash differs at the same compact revision. The leader has by now applied everything that the member had applied when
 /// it answered.
-fn proves_corruption(own: &LocalHashes, id: u64, hashed: &PeerHash) -> bool {
-    let LocalHashes { first, second, .. } = own;
+fn proves_corruption(local: &LocalHashes, id: u64, peer_hash: &PeerHash) -> bool {
+    let LocalHashes { first, second, .. } = local;
     let peer = format!("{id:x}");
-    let is_ahead = hashed.current > second.revision;
+    let is_ahead = peer_hash.current > second.revision;
     if is_ahead {
         tracing::warn!(
             "leader-revision" = second.revision,
-            "follower-revision" = hashed.current,
+            "follower-revision" = peer_hash.current,
             "follower-peer-id" = peer,
             "revision from follower must be less than or equal to leader's"
         );
     }
-    let is_compacted = hashed.compact_revision > second.compact_revision;
+    let is_compacted = peer_hash.compact_revision > second.compact_revision;
     if is_compacted {
         tracing::warn!(
             "leader-compact-revision" = second.compact_revision,
-            "follower-compact-revision" = hashed.compact_revision,
+            "follower-compact-revision" = peer_hash.compact_revision,
             "follower-peer-id" = peer,
             "compact revision from follower must be less than or equal to leader's"
         );
     }
-    let is_other = own.comparable
-        && hashed.compact_revision == first.compact_revision
-        && hashed.hash != first.hash;
-    if is_other {
+    let hash_differs = local.comparable
+        && peer_hash.compact_revision == first.compact_revision
+        && peer_hash.hash != first.hash;
+    if hash_differs {
         tracing::warn!(
             "leader-compact-revision" = second.compact_revision,
             "leader-hash" = first.hash,
-            "follower-compact-revision" = hashed.compact_revision,
-            "follower-hash" = hashed.hash,
+            "follower-compact-revision" = peer_hash.compact_revision,
+            "follower-hash" = peer_hash.hash,
             "follower-peer-id" = peer,
             "same compact revision then hashes must match"
         );
     }
-    is_ahead || is_compacted || is_other
+    is_ahead || is_compacted || hash_differs
 }
 
 /// Returns whether the local hash differs from a peer's hash in the startup check.
@@ -160,18 +160,18 @@ pub(super) fn compare(leader: u64, hash: &KvHash, results: &[PeerResult]) -> Com
     let mut has_begun = true;
     for PeerResult { id, response, .. } in results {
         has_begun &= match response {
-            Ok(hashed) => hashed.compact_revision >= hash.compact_revision,
+            Ok(peer_hash) => peer_hash.compact_revision >= hash.compact_revision,
             Err(peer_error) => matches!(peer_error, PeerHashError::Compacted),
         };
         let reason = match response {
-            Ok(hashed) if hashed.compact_revision == hash.compact_revision => {
+            Ok(peer_hash) if peer_hash.compact_revision == hash.compact_revision => {
                 checked += 1;
-                by_hash.entry(hashed.hash).or_default().push(*id);
+                by_hash.entry(peer_hash.hash).or_default().push(*id);
                 continue;
             }
-            Ok(hashed) => format!(
+            Ok(peer_hash) => format!(
                 "the peer's CompactRevision {} doesn't match leader's CompactRevision {}",
-                hashed.compact_revision, hash.compact_revision
+                peer_hash.compact_revision, hash.compact_revision
             ),
             Err(_) => "no response".to_owned(),
         };
@@ -213,14 +213,14 @@ fn minority_members(
              memberID as 0"
         );
     }
-    for (other, ids) in &by_hash {
+    for (peer_hash, ids) in &by_hash {
         let ids: Vec<String> = ids.iter().map(|id| format!("{id:x}")).collect();
         tracing::error!(
             "leader-id" = %format!("{leader:x}"),
             "leader-revision" = hash.revision,
             "leader-compact-revision" = hash.compact_revision,
             "leader-hash" = hash.hash,
-            "peer-hash" = other,
+            "peer-hash" = peer_hash,
             "peer-ids" = ids.join(","),
             "quorum-exist" = majority.is_some(),
             "Detected compaction hash mismatch"
@@ -253,27 +253,30 @@ mod tests {
     fn hashes_contradict_only_at_equal_revision_and_compact_revision() {
         assert!(contradict(&hash(1), &hash(2)));
         assert!(!contradict(&hash(1), &hash(1)));
-        assert!(!contradict(&hash(1), &KvHash { revision: 10, ..hash(2) }), "a write between");
+        assert!(
+            !contradict(&hash(1), &KvHash { revision: 10, ..hash(2) }),
+            "a write between the hashes"
+        );
         let compacted = KvHash { compact_revision: 6, ..hash(2) };
-        assert!(!contradict(&hash(1), &compacted), "a compaction between");
+        assert!(!contradict(&hash(1), &compacted), "a compaction between the hashes");
     }
 
     #[test]
     fn periodic_check_finds_the_same_corrupt_member_as_etcd() {
-        let silent = result(2, Err(PeerHashError::Future));
-        for (why, responses, expected) in [
+        let no_hash = result(2, Err(PeerHashError::Future));
+        for (case, responses, expected) in [
             ("equal hashes", vec![result(2, Ok((1, 5, 9))), result(3, Ok((1, 5, 8)))], None),
-            ("nobody answered", vec![silent.clone()], None),
-            ("another hash", vec![silent, result(3, Ok((2, 5, 9)))], Some(3)),
+            ("no peer responded", vec![no_hash.clone()], None),
+            ("another hash", vec![no_hash, result(3, Ok((2, 5, 9)))], Some(3)),
             ("another compact revision", vec![result(2, Ok((2, 4, 9)))], None),
             ("a later revision", vec![result(2, Ok((1, 5, 10)))], Some(2)),
             ("a later compact revision", vec![result(2, Ok((2, 6, 9)))], Some(2)),
-            ("two of them", vec![result(2, Ok((2, 5, 9))), result(3, Ok((2, 5, 9)))], Some(2)),
+            ("two peers differ", vec![result(2, Ok((2, 5, 9))), result(3, Ok((2, 5, 9)))], Some(2)),
         ] {
-            assert_eq!(find_corrupt_member(&own(), &responses), expected, "{why}");
+            assert_eq!(find_corrupt_member(&own(), &responses), expected, "{case}");
         }
-        let torn = LocalHashes { second: hash(2), ..own() };
-        assert_eq!(find_corrupt_member(&torn, &[result(2, Ok((2, 5, 9)))]), Some(LEADER));
+        let contradictory = LocalHashes { second: hash(2), ..own() };
+        assert_eq!(find_corrupt_member(&contradictory, &[result(2, Ok((2, 5, 9)))]), Some(LEADER));
     }
 
     #[test]
@@ -285,7 +288,7 @@ mod tests {
         assert_eq!(
             find_corrupt_member(&own, &[result(2, Ok((1, 5, 10)))]),
             Some(2),
-            "that needs no hash"
+            "the revision check needs no hash"
         );
     }
 
@@ -305,29 +308,37 @@ mod tests {
         let three = result(3, Ok((1, 5, 9)));
         let bad = result(3, Ok((2, 5, 9)));
         let other = result(2, Ok((3, 5, 9)));
-        let silent = result(3, Err(PeerHashError::Compacted));
+        let no_hash = result(3, Err(PeerHashError::Compacted));
         let late = result(3, Ok((2, 9, 9)));
         let partial = |has_begun| Comparison::Partial { checked: 1, has_begun };
-        for (why, responses, expected) in [
-            ("all alike", vec![two.clone(), three], Comparison::Consistent),
-            ("one has forgotten", vec![two.clone(), silent.clone()], partial(true)),
-            ("one hashed another history", vec![two.clone(), late], partial(true)),
+        for (case, responses, expected) in [
+            ("all hashes match", vec![two.clone(), three], Comparison::Consistent),
             (
-                "one is behind",
+                "a peer has compacted the revision",
+                vec![two.clone(), no_hash.clone()],
+                partial(true),
+            ),
+            ("a peer has another compact revision", vec![two.clone(), late], partial(true)),
+            (
+                "a peer is behind",
                 vec![two.clone(), result(3, Err(PeerHashError::Future))],
                 partial(false),
             ),
-            ("one is other", vec![two, bad.clone()], Comparison::Corrupt(vec![3])),
+            ("a peer differs", vec![two, bad.clone()], Comparison::Corrupt(vec![3])),
             (
-                "the leader is",
+                "the leader differs",
                 vec![result(2, Ok((2, 5, 9))), bad.clone()],
                 Comparison::Corrupt(vec![LEADER]),
             ),
-            ("each is", vec![other.clone(), bad], Comparison::Corrupt(vec![0])),
-            ("two of three", vec![other, silent], Comparison::Corrupt(vec![0])),
-            ("alone", vec![], Comparison::Consistent),
+            ("all members differ", vec![other.clone(), bad], Comparison::Corrupt(vec![0])),
+            (
+                "two differ, and the third has no hash",
+                vec![other, no_hash],
+                Comparison::Corrupt(vec![0]),
+            ),
+            ("no peers", vec![], Comparison::Consistent),
         ] {
-            assert_eq!(compare(LEADER, &hash(1), &responses), expected, "{why}");
+            assert_eq!(compare(LEADER, &hash(1), &responses), expected, "{case}");
         }
     }
 }

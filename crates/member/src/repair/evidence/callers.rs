@@ -16,12 +16,12 @@ impl UnknownPeers {
     /// Records the sender of a raft request, given its `X-PeerURLs` header.
     pub fn add(&self, header: &str) {
         let urls: Vec<String> = header.split(',').take(URLS_MAX).map(str::to_owned).collect();
-        let mut callers = self.0.lock();
+        let mut peers = self.0.lock();
         if let Some(urls) = peer_urls(&urls)
-            && callers.len() < CALLERS_MAX
-            && !callers.contains(&urls)
+            && peers.len() < CALLERS_MAX
+            && !peers.contains(&urls)
         {
-            callers.push(urls);
+            peers.push(urls);
         }
     }
 

@@ -131,10 +131,10 @@ impl Damage {
     }
 
     /// Returns the exit message for a member that will not be repaired. `member` is its id, if known.
-    pub fn with_advice(&self, config: &Config, has_others: bool, member: Option<u64>) -> String {
+    pub fn with_advice(&self, config: &Config, has_peers: bool, member: Option<u64>) -> String {
         let reason = &self.reason;
         let dir = config.data_dir.display();
-        if !has_others {
+        if !has_peers {
             // `Member` also covers the loss of both the WAL and the database, so this advice is conditional.
             let salvage = match self.kind {
                 DamageKind::Member => format!(

@@ -168,21 +168,22 @@ impl<D: Disk> RepairFiles<D> {
     /// # Errors
     /// Returns any I/O error.
     pub fn record_repair(&self, kind: DamageKind) -> io::Result<()> {
-        let mut past = self.past_repairs();
-        past.push(PastRepair { time: unix_time(), kind });
-        past.drain(..past.len().saturating_sub(PAST_REPAIRS_MAX));
-        self.write(REPAIRS, &past)?;
+        let mut repairs = self.past_repairs();
+        repairs.push(PastRepair { time: unix_time(), kind });
+        repairs.drain(..repairs.len().saturating_sub(PAST_REPAIRS_MAX));
+        self.write(REPAIRS, &repairs)?;
         self.clear_damage()
     }
 
     /// Deletes the files quarantined by earlier repairs. The latest repair's files are kept, unless the volume lacks
     /// space for a new store.
     pub fn free_space(&self) {
-        let store = self.disk.open(&self.paths.store, OpenMode::Read).and_then(|file| file.size());
+        let store_bytes =
+            self.disk.open(&self.paths.store, OpenMode::Read).and_then(|file| file.size());
         let free = self.disk.free_bytes(&self.paths.member).unwrap_or(u64::MAX);
-        let keeps_last = free / 2 >= store.unwrap_or(0);
-        let (aside, last) = self.quarantined_files();
-        for (path, _) in aside.iter().filter(|(_, number)| !keeps_last || *number < last) {
+        let keeps_last = free / 2 >= store_bytes.unwrap_or(0);
+        let (quarantined, last) = self.quarantined_files();
+        for (path, _) in quarantined.iter().filter(|(_, number)| !keeps_last || *number < last) {
             if let Err(error) = self.disk.remove(path) {
                 tracing::warn!(path = %path.display(), %error, "failed to remove a file left by an earlier repair");
             }
@@ -198,8 +199,8 @@ impl<D: Disk> RepairFiles<D> {
         self.set_damage(damage)?;
         let suffix = format!("{QUARANTINE_SUFFIX}{}", self.quarantined_files().1 + 1);
         let is_damaged = |name: &str| {
-            let is_of_log = name.ends_with(".wal") || name == lost_entries::MARKER;
-            self.paths.store.ends_with(name) || is_of_log && damage.kind == DamageKind::Member
+            let is_wal_file = name.ends_with(".wal") || name == lost_entries::MARKER;
+            self.paths.store.ends_with(name) || is_wal_file && damage.kind == DamageKind::Member
         };
         for (directory, names) in self.directories() {
             for name in names.iter().filter(|name| is_damaged(name)) {
@@ -230,13 +231,17 @@ impl<D: Disk> RepairFiles<D> {
         (files, last)
     }
 
-    /// Reads a marker file. Returns `None` only if it does not exist. `garbled` builds the value for an unreadable
+    /// Reads a marker file. Returns `None` only if it does not exist. `from_reason` builds the value for an unreadable
     /// marker.
-    fn read_marker<T: DeserializeOwned>(&self, name: &str, garbled: fn(String) -> T) -> Option<T> {
+    fn read_marker<T: DeserializeOwned>(
+        &self,
+        name: &str,
+        from_reason: fn(String) -> T,
+    ) -> Option<T> {
         let path = self.paths.member.join(name);
         self.disk.open(&path, OpenMode::Read).ok()?;
         let reason = || format!("{} marks its data as unfit, and cannot be read", path.display());
-        Some(self.read(name).unwrap_or_else(|| garbled(reason())))
+        Some(self.read(name).unwrap_or_else(|| from_reason(reason())))
     }
 
     fn read<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
@@ -253,11 +258,11 @@ impl<D: Disk> RepairFiles<D> {
 
     fn replace(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
         let path = self.paths.member.join(name);
-        let unfinished = path.with_added_extension("tmp");
-        let file = self.disk.open(&unfinished, OpenMode::Create)?;
+        let temp_path = path.with_added_extension("tmp");
+        let file = self.disk.open(&temp_path, OpenMode::Create)?;
         file.write_at(0, &serde_json::to_vec(value)?)?;
         file.sync_data()?;
-        self.disk.rename(&unfinished, &path)?;
+        self.disk.rename(&temp_path, &path)?;
         self.disk.sync_dir(&self.paths.member)
     }
 }

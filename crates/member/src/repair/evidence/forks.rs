@@ -30,9 +30,9 @@ impl Forks {
 
     /// Rechecks all peers. Called when the local history gains a new fact.
     pub(crate) fn compare(&self, own: &LogHistory) {
-        let mut shown = self.peers.lock();
-        shown.values_mut().for_each(|(history, is_apart)| *is_apart = own.contradicts(history));
-        self.any_forked.store(shown.values().any(|(_, is_apart)| *is_apart), Ordering::Release);
+        let mut peers = self.peers.lock();
+        peers.values_mut().for_each(|(history, is_forked)| *is_forked = own.contradicts(history));
+        self.any_forked.store(peers.values().any(|(_, is_forked)| *is_forked), Ordering::Release);
     }
 
     pub(crate) fn forget(&self, member_id: u64) {
@@ -41,7 +41,7 @@ impl Forks {
 
     pub(crate) fn is_forked(&self, member_id: u64) -> bool {
         self.any_forked.load(Ordering::Acquire)
-            && self.peers.lock().get(&member_id).is_some_and(|(_, is_apart)| *is_apart)
+            && self.peers.lock().get(&member_id).is_some_and(|(_, is_forked)| *is_forked)
     }
 }
 

@@ -59,7 +59,8 @@ impl Term {
 impl LogHistory {
     /// Whether the two histories cannot belong to the same cluster.
     pub fn contradicts(&self, other: &Self) -> bool {
-        let has_served = |of: &Self, id: Option<u64>| id.is_some_and(|id| of.served.contains(&id));
+        let has_served =
+            |history: &Self, id: Option<u64>| id.is_some_and(|id| history.served.contains(&id));
         self.origin.zip(other.origin).is_some_and(|(own, other)| own != other)
             || has_served(self, other.restored)
             || has_served(other, self.restored)
@@ -97,7 +98,7 @@ impl LogHistory {
 
     /// Copies the facts about the start of the log from another member of the same cluster.
     pub(crate) fn inherit(&mut self, other: &Self) {
-        assert!(!self.contradicts(other), "only facts of the same log are merged");
+        assert!(!self.contradicts(other), "only histories of the same log are merged");
         if self.origin.is_none() {
             self.origin = other.origin;
             self.from_empty_snapshot = other.from_empty_snapshot;
@@ -111,13 +112,13 @@ impl LogHistory {
     /// Keeps only the facts that hold for a log whose last committed entry has this index and term. The facts are saved
     /// separately from the WAL, which an operator may have replaced since.
     pub(crate) fn truncate(&mut self, index: u64, term: u64) {
-        self.terms.retain(|known| known.first <= index);
-        for known in &mut self.terms {
-            known.last = known.last.min(index);
-            known.request.take_if(|(at, _)| *at > index);
+        self.terms.retain(|existing| existing.first <= index);
+        for existing in &mut self.terms {
+            existing.last = existing.last.min(index);
+            existing.request.take_if(|(request_index, _)| *request_index > index);
         }
         let end = Term { term, first: index, last: index, request: None };
-        if term <= FIRST_TERM || self.terms.iter().any(|known| known.contradicts(&end)) {
+        if term <= FIRST_TERM || self.terms.iter().any(|existing| existing.contradicts(&end)) {
             *self = Self::default();
         }
         self.record(index, term, None);
@@ -125,21 +126,22 @@ impl LogHistory {
 
     /// Returns the facts to persist, leaving out those that change with every entry.
     pub(crate) fn to_persistent(&self) -> Self {
-        let mut lasting = self.clone();
-        if let Some(newest) = lasting.terms.last_mut() {
+        let mut persistent = self.clone();
+        if let Some(newest) = persistent.terms.last_mut() {
             newest.last = newest.first;
         }
-        lasting
+        persistent
     }
 
     fn add(&mut self, new: Term) {
-        match self.terms.binary_search_by_key(&new.term, |known| known.term) {
-            Ok(at) => {
-                let known = &mut self.terms[at];
-                (known.first, known.last) = (known.first.min(new.first), known.last.max(new.last));
-                known.request = known.request.into_iter().chain(new.request).min();
+        match self.terms.binary_search_by_key(&new.term, |existing| existing.term) {
+            Ok(position) => {
+                let existing = &mut self.terms[position];
+                (existing.first, existing.last) =
+                    (existing.first.min(new.first), existing.last.max(new.last));
+                existing.request = existing.request.into_iter().chain(new.request).min();
             }
-            Err(at) => self.terms.insert(at, new),
+            Err(position) => self.terms.insert(position, new),
         }
         if self.terms.len() > TERMS_MAX {
             self.terms.remove(2);
@@ -168,10 +170,10 @@ mod tests {
         for _ in 0..200 {
             let length = 1 + rng.below_u64(6);
             let term = |index: u64| 2 + index / length;
-            let [mut one, other] = [(); 2].map(|()| {
+            let [mut first, other] = [(); 2].map(|()| {
                 let mut history = LogHistory::default();
-                let share = 1 + rng.below(9);
-                for index in (1..200).filter(|_| rng.below(share) == 0) {
+                let one_in = 1 + rng.below(9);
+                for index in (1..200).filter(|_| rng.below(one_in) == 0) {
                     history.record(index, term(index), Some(index as u32));
                 }
                 let end = 1 + rng.below_u64(250);
@@ -179,10 +181,10 @@ mod tests {
                 assert_eq!(history.last(), (end, term(end)));
                 history
             });
-            let last = one.last();
-            one.inherit(&other.to_persistent());
-            assert!(!one.contradicts(&other) && one.terms.len() <= TERMS_MAX);
-            assert_eq!(one.last(), last);
+            let last = first.last();
+            first.inherit(&other.to_persistent());
+            assert!(!first.contradicts(&other) && first.terms.len() <= TERMS_MAX);
+            assert_eq!(first.last(), last);
         }
     }
 

@@ -243,21 +243,21 @@ pub async fn call<T: DeserializeOwned>(
     urls: &[String],
     path: &str,
     body: &impl Serialize,
-    wait: Duration,
+    timeout: Duration,
 ) -> Result<T, CallError> {
     let failed = |error: &dyn std::fmt::Display| CallError::Failed(error.to_string());
     let mut request = PeerRequest::post(path, serde_json::to_vec(body).map_err(|e| failed(&e))?);
     // Rolling hash requests are sent about twice a second. Marking them as idempotent lets them reuse a connection.
     request.idempotent = path == ROLLING_HASH;
-    let mut last = failed(&"it has no peer URL");
+    let mut last_error = failed(&"it has no peer URL");
     for url in urls {
-        match client.request(url, request.clone(), wait).await {
+        match client.request(url, request.clone(), timeout).await {
             Ok(response) if response.status == StatusCode::OK => {
                 return serde_json::from_slice(&response.body).map_err(|error| failed(&error));
             }
             Ok(response) => return Err(CallError::from_response(response.status, &response.body)),
-            Err(error) => last = failed(&error),
+            Err(error) => last_error = failed(&error),
         }
     }
-    Err(last)
+    Err(last_error)
 }

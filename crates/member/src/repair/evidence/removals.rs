@@ -35,7 +35,7 @@ pub struct Removals(Vec<Removal>);
 
 impl Removals {
     pub(crate) fn add(&mut self, removal: Removal) {
-        if let Err(at) = self.0.binary_search_by_key(&removal.index, |known| known.index) {
+        if let Err(at) = self.0.binary_search_by_key(&removal.index, |existing| existing.index) {
             self.0.insert(at, removal);
         }
         self.0.drain(..self.0.len().saturating_sub(REMOVALS_MAX));
@@ -91,16 +91,19 @@ impl Removals {
         now: u64,
     ) -> Result<(), Refusal> {
         let has_lost_log = |urls: &[String]| {
-            self.recent(now).any(|(removal, how)| how.without_log && removal.has_any_url(urls))
+            self.recent(now)
+                .any(|(removal, replacement)| replacement.without_log && removal.has_any_url(urls))
         };
-        let kept = others.iter().filter(|urls| !has_lost_log(urls)).count();
+        let with_log = others.iter().filter(|urls| !has_lost_log(urls)).count();
         let voters = others.len() + 1;
-        if kept > voters / 2 { Ok(()) } else { Err(Refusal::TooManyWithoutLog(id)) }
+        if with_log > voters / 2 { Ok(()) } else { Err(Refusal::TooManyWithoutLog(id)) }
     }
 
     fn recent(&self, now: u64) -> impl Iterator<Item = (&Removal, Replaced)> {
         let replaced = self.0.iter().filter_map(|removal| Some((removal, removal.replaced?)));
-        replaced.filter(move |(_, how)| now.saturating_sub(how.time) < REPAIRS_WINDOW.as_secs())
+        replaced.filter(move |(_, replacement)| {
+            now.saturating_sub(replacement.time) < REPAIRS_WINDOW.as_secs()
+        })
     }
 }
 
@@ -117,9 +120,9 @@ mod tests {
     const DAY: u64 = REPAIRS_WINDOW.as_secs();
 
     /// Builds removals at time 0. Each item is a peer URL and, for a replacement, whether the WAL was missing.
-    fn removals_with(all: &[(&str, Option<bool>)]) -> Removals {
+    fn removals_with(specs: &[(&str, Option<bool>)]) -> Removals {
         let mut removals = Removals::default();
-        for ((url, without_log), index) in all.iter().zip(1..) {
+        for ((url, without_log), index) in specs.iter().zip(1..) {
             let replaced = without_log.map(|without_log| Replaced { time: 0, without_log });
             removals.add(Removal {
                 index,
@@ -136,8 +139,9 @@ mod tests {
     fn last_removal_of_a_url_decides_whether_it_may_rejoin() {
         let removals =
             removals_with(&[("a", None), ("a", Some(true)), ("b", Some(true)), ("b", None)]);
-        let may = ["a", "b", "c"].map(|url| removals.check_rejoin(&[url.to_owned()]).is_ok());
-        assert_eq!(may, [true, false, true]);
+        let is_allowed =
+            ["a", "b", "c"].map(|url| removals.check_rejoin(&[url.to_owned()]).is_ok());
+        assert_eq!(is_allowed, [true, false, true]);
     }
 
     #[test]
@@ -146,7 +150,7 @@ mod tests {
         let others: Vec<&[String]> = urls.iter().map(Vec::as_slice).collect();
         let lost = Some(true);
         let damaged = Some(false);
-        for (earlier, voters, now, may) in [
+        for (earlier, voters, now, is_allowed) in [
             (&[("a", lost)][..], 3, 1, true),
             (&[("b", lost)], 3, DAY - 1, false),
             (&[("b", lost)], 3, DAY, true),
@@ -156,17 +160,17 @@ mod tests {
             (&[("b", lost), ("c", lost)], 5, 1, false),
         ] {
             let checked = removals_with(earlier).check_quorum(1, &others[..voters - 1], now);
-            assert_eq!(checked.is_ok(), may, "{earlier:?} of {voters} at {now}");
+            assert_eq!(checked.is_ok(), is_allowed, "{earlier:?} of {voters} at {now}");
         }
     }
 
     #[test]
     fn member_is_replaced_at_most_five_times_a_day() {
-        let may = |count, now| {
+        let is_allowed = |count, now| {
             removals_with(&vec![("a", Some(false)); count])
                 .check_frequency(1, &["a".to_owned()], now)
                 .is_ok()
         };
-        assert_eq!([may(4, 1), may(5, 1), may(5, DAY)], [true, false, true]);
+        assert_eq!([is_allowed(4, 1), is_allowed(5, 1), is_allowed(5, DAY)], [true, false, true]);
     }
 }

@@ -108,10 +108,10 @@ impl RepairState {
         connected_since: impl Fn(u64) -> Option<Instant>,
     ) -> Vec<(u64, &'static str)> {
         // A peer reports once per survey, which takes up to three election timeouts.
-        let recent = config.request_timeout() + config.election_timeout;
+        let ttl = config.request_timeout() + config.election_timeout;
         let mut waiting = self.waiting.lock();
         waiting.retain(|id, (reported, _)| {
-            clock::since(*reported) < recent
+            clock::since(*reported) < ttl
                 && connected_since(*id).is_none_or(|since| since <= *reported)
         });
         waiting.iter().map(|(id, (_, reason))| (*id, *reason)).collect()
@@ -120,28 +120,28 @@ impl RepairState {
     /// Returns the peers that recently asked for help. `connected_since` returns when a peer's connection was
     /// established.
     pub fn peers_under_repair(&self, connected_since: impl Fn(u64) -> Option<Instant>) -> Vec<u64> {
-        let mut others = self.under_repair.lock();
-        others.retain(|id, asked| {
-            let is_back = connected_since(*id).is_some_and(|since| since > *asked);
-            !is_back && clock::since(*asked) < UNDER_REPAIR_TTL
+        let mut under_repair = self.under_repair.lock();
+        under_repair.retain(|id, marked_at| {
+            let has_reconnected = connected_since(*id).is_some_and(|since| since > *marked_at);
+            !has_reconnected && clock::since(*marked_at) < UNDER_REPAIR_TTL
         });
-        others.keys().copied().collect()
+        under_repair.keys().copied().collect()
     }
 }
 
 /// The metrics of repairs, in the text format of Prometheus.
-pub fn metrics(past: &[PastRepair], is_in_progress: bool) -> String {
+pub fn metrics(past_repairs: &[PastRepair], is_in_progress: bool) -> String {
     let mut text = String::new();
     let help = "1 if this member is being repaired or is waiting for a repair, otherwise 0.";
     Family::new(&mut text, "etched_repair_in_progress", "gauge", help)
         .sample("", u8::from(is_in_progress));
     let help = "Unix time of this member's last repair, or 0 if it was never repaired.";
     Family::new(&mut text, "etched_last_repair_timestamp_seconds", "gauge", help)
-        .sample("", past.last().map_or(0, |repair| repair.time));
+        .sample("", past_repairs.last().map_or(0, |repair| repair.time));
     let help = "Repairs recorded in this data directory, by kind of damage.";
     let mut repairs = Family::new(&mut text, "etched_repairs_total", "counter", help);
     for kind in DamageKind::ALL {
-        let count = past.iter().filter(|repair| repair.kind == kind).count();
+        let count = past_repairs.iter().filter(|repair| repair.kind == kind).count();
         repairs.sample(&format!("kind=\"{}\"", kind.name()), count);
     }
     text

@@ -31,8 +31,8 @@ impl RollingHashes {
     /// The hashes of the entries after `from`, up to `to`.
     pub(crate) fn get(&self, from: u64, to: u64) -> RollingHash {
         let at = |index: u64| {
-            let back = usize::try_from(self.last.checked_sub(index)?).ok()?;
-            self.entries.iter().nth_back(back)
+            let offset = usize::try_from(self.last.checked_sub(index)?).ok()?;
+            self.entries.iter().nth_back(offset)
         };
         let [[state, changes], without_leases] = [0, 1].map(|nth| {
             let changes =

@@ -15,16 +15,18 @@ use crate::peers::links::client::{PeerClient, PeerRequest};
 use crate::state::config::Config;
 
 /// Returns the URLs of each peer: from the saved membership if there is one, otherwise from `--initial-cluster`.
-pub fn remote_peer_urls(config: &Config, known: Option<&PeersFile>) -> Vec<Vec<String>> {
+pub fn remote_peer_urls(config: &Config, saved: Option<&PeersFile>) -> Vec<Vec<String>> {
     let configured = config.first_members().into_iter().filter(|member| member.name != config.name);
-    let all: Vec<Vec<String>> = match known {
-        Some(PeersFile { member_id, members, .. }) => {
-            members.iter().filter(|of| of.id != *member_id).map(|of| of.peer_urls.clone()).collect()
-        }
+    let all_urls: Vec<Vec<String>> = match saved {
+        Some(PeersFile { member_id, members, .. }) => members
+            .iter()
+            .filter(|member| member.id != *member_id)
+            .map(|member| member.peer_urls.clone())
+            .collect(),
         None => configured.map(|member| member.peer_urls).collect(),
     };
     let is_own = |url: &String| config.advertise_peer_urls.contains(url);
-    all.into_iter().filter(|urls| !urls.iter().any(is_own)).collect()
+    all_urls.into_iter().filter(|urls| !urls.iter().any(is_own)).collect()
 }
 
 /// Each peer's URLs, with its status or the error from querying it.
@@ -40,14 +42,14 @@ impl Survey {
         request: &StatusRequest,
         timeout: Duration,
     ) -> Self {
-        let asking = others.iter().map(|urls| async {
+        let requests = others.iter().map(|urls| async {
             let status = match protocol::call(client, urls, STATUS, request, timeout).await {
                 Err(CallError::Unsupported) => fetch_etcd_view(client, urls, timeout).await,
                 status => status,
             };
             (urls.clone(), status.and_then(|status| check_owner(status, urls, cluster_id)))
         });
-        Self(join_all(asking).await)
+        Self(join_all(requests).await)
     }
 
     /// Returns the views of the running members.
@@ -70,10 +72,10 @@ impl Survey {
 
     /// Returns the URLs of the peers that have the same cluster id but a different history.
     pub(crate) fn forked_peer_urls(&self, own: Caller, history: &LogHistory) -> Vec<String> {
-        let apart = self
+        let forked = self
             .views()
             .filter(|view| view.cluster_id == own.cluster_id && view.contradicts(history));
-        apart.map(|view| view.peer_urls().join(",")).collect()
+        forked.map(|view| view.peer_urls().join(",")).collect()
     }
 
     /// Returns whether a cluster with a different history is active and expects a member at `urls`. A peer that runs
@@ -140,16 +142,16 @@ impl Survey {
                     && view.members.iter().all(|member| member.id != own.member_id)
             })
         };
-        let start = |of: &LogHistory| Some((of.origin?, of.from_empty_snapshot));
-        let starts = || removers().filter_map(|view| start(view.history.as_ref()?));
-        let began_otherwise =
-            starts().next().is_some() && starts().all(|other| Some(other) != start(history));
+        let origin_of = |log: &LogHistory| Some((log.origin?, log.from_empty_snapshot));
+        let origins = || removers().filter_map(|view| origin_of(view.history.as_ref()?));
+        let has_other_origin =
+            origins().next().is_some() && origins().all(|other| Some(other) != origin_of(history));
         // If another member has served here before this one has had a leader, the peers may run etcd, or the same
         // snapshot may be restored for a second time.
         let has_successor = removers()
             .filter_map(|view| find_by_urls(&view.members, urls))
             .any(|member| !member.client_urls.is_empty());
-        began_otherwise || history.is_unused() && has_successor
+        has_other_origin || history.is_unused() && has_successor
     }
 
     /// Returns whether the cluster can continue without the member whose disk is full. That is the case if the member
@@ -160,12 +162,12 @@ impl Survey {
         // and may hold writes that the full member can never replay. Waiting for that member would then not end.
         let has_space =
             |view: &ClusterView| !view.has_little_space || view.free_bytes > *usable_bytes;
-        let counts = |(urls, status): &&(Vec<String>, Result<Status, CallError>)| {
+        let is_voter_with_space = |(urls, status): &&(Vec<String>, Result<Status, CallError>)| {
             matches!(status, Ok(Status::Running(view)) if view.cluster_id == own.cluster_id && has_space(view))
                 && find_by_urls(members, urls).is_some_and(|member| !member.is_learner)
         };
         let voters = members.iter().filter(|member| !member.is_learner).count();
-        self.0.iter().filter(counts).count() > voters / 2
+        self.0.iter().filter(is_voter_with_space).count() > voters / 2
             || members.iter().any(|member| member.id == own.member_id && member.is_learner)
     }
 
@@ -181,16 +183,16 @@ impl Survey {
         })
     }
 
-    /// Returns whether all peers are running and none of them satisfies `can`.
-    pub(crate) fn no_peer_can_help(&self, can: impl Fn(&ClusterView) -> bool) -> bool {
-        self.views().filter(|view| !can(view)).count() == self.0.len()
+    /// Returns whether all peers are running and none of them satisfies `can_help`.
+    pub(crate) fn no_peer_can_help(&self, can_help: impl Fn(&ClusterView) -> bool) -> bool {
+        self.views().filter(|view| !can_help(view)).count() == self.0.len()
     }
 
     /// Returns the highest index that any peer with the same history has seen member `own` apply.
     pub fn applied_by(&self, own: Caller, history: &LogHistory) -> u64 {
         let verified = self.with_same_history(own, history).filter(|view| view.is_applied_verified);
-        let known = verified.filter_map(|view| view.applied.get(&own.member_id));
-        known.copied().max().unwrap_or(0)
+        let indexes = verified.filter_map(|view| view.applied.get(&own.member_id));
+        indexes.copied().max().unwrap_or(0)
     }
 
     /// Returns the member at `urls` from the member list of each running peer.
@@ -200,8 +202,8 @@ impl Survey {
 
     /// Returns a short description of each peer's status, for the operator.
     pub fn describe(&self) -> Vec<String> {
-        let phrase = |(urls, status): &(Vec<String>, Result<Status, CallError>)| {
-            let what = match status {
+        let describe_peer = |(urls, status): &(Vec<String>, Result<Status, CallError>)| {
+            let description = match status {
                 Ok(Status::Running(view)) if view.is_confirmed => "runs".to_owned(),
                 Ok(Status::Running(view)) if view.member_id == 0 => {
                     CallError::Unsupported.to_string()
@@ -215,17 +217,17 @@ impl Survey {
                 }
                 Err(error) => format!("does not answer: {error}"),
             };
-            format!("{} {what}", urls.join(","))
+            format!("{} {description}", urls.join(","))
         };
-        self.0.iter().map(phrase).collect()
+        self.0.iter().map(describe_peer).collect()
     }
 }
 
 impl ClusterView {
     /// Returns the peer URLs of the responding member, according to its own member list.
     pub(crate) fn peer_urls(&self) -> &[String] {
-        let own = self.members.iter().find(|member| member.id == self.member_id);
-        own.map_or(&[], |member| &member.peer_urls)
+        let member = self.members.iter().find(|member| member.id == self.member_id);
+        member.map_or(&[], |member| &member.peer_urls)
     }
 
     /// Returns whether this member's history contradicts `other`. For an etcd member, the only known fact is which

@@ -20,9 +20,11 @@ impl Ticket {
         Self(random())
     }
 
-    /// Returns the digest that the sender publishes in its status during a request to the member at `helper`.
-    pub(crate) fn digest(&self, helper: &[String]) -> Vec<u8> {
-        hmac::sign(&Key::new(HMAC_SHA256, &self.0), helper.join(",").as_bytes()).as_ref().to_vec()
+    /// Returns the digest that the sender publishes in its status during a request to the member at `helper_urls`.
+    pub(crate) fn digest(&self, helper_urls: &[String]) -> Vec<u8> {
+        hmac::sign(&Key::new(HMAC_SHA256, &self.0), helper_urls.join(",").as_bytes())
+            .as_ref()
+            .to_vec()
     }
 }
 
@@ -58,6 +60,6 @@ pub(crate) fn nonce() -> u64 {
 
 fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).expect("the system has random numbers");
+    getrandom::fill(&mut bytes).expect("the OS random source is available");
     bytes
 }

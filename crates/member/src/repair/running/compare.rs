@@ -80,9 +80,9 @@ async fn hash_in_background<T: Send + 'static>(
     + 'static,
 ) -> Result<T, Refusal> {
     let member = Arc::clone(state);
-    let work = move |waits: &dyn Fn() -> bool| {
+    let work = move |is_awaited: &dyn Fn() -> bool| {
         etched_system::lower_priority();
-        hash(&member, &|| waits() && !member.store.flush.is_stopping())
+        hash(&member, &|| is_awaited() && !member.store.flush.is_stopping())
     };
     let hashed = spawn_with_permit(&state.lifecycle, &state.repair.hash_permit, work)
         .await
@@ -167,15 +167,15 @@ impl Comparison {
             from,
             to,
         };
-        let path = (ROLLING_HASH, member.config.election_timeout + CATCH_UP_TIMEOUT);
+        let endpoint = (ROLLING_HASH, member.config.election_timeout + CATCH_UP_TIMEOUT);
         let mut hashes = vec![(member.member_id, Hashed { hash: own, nonce: None })];
         for (id, response) in self
-            .request_hashes::<RollingHash>(|id| !unsupported.contains_key(&id), path, &request)
+            .request_hashes::<RollingHash>(|id| !unsupported.contains_key(&id), endpoint, &request)
             .await
         {
             match response {
                 Ok(hashed) => {
-                    self.seen_peers.send_if_modified(|met| met.insert(id));
+                    self.seen_peers.send_if_modified(|seen| seen.insert(id));
                     if is_published && hashed.hash.state.is_some() {
                         member.repair.applied.lock().insert(id, to);
                     }
@@ -197,7 +197,7 @@ impl Comparison {
         let votes = parts.into_iter().filter(|part| part(&own).is_some()).map(|part| {
             hashes
                 .iter()
-                .filter_map(|(id, of)| Some(self.vote(*id, of.nonce, part(&of.hash)?)))
+                .filter_map(|(id, reply)| Some(self.vote(*id, reply.nonce, part(&reply.hash)?)))
                 .collect()
         });
         hashes.len() == 1
@@ -206,12 +206,12 @@ impl Comparison {
 
     /// Compares the whole store each time a new peer is seen.
     async fn run_store_comparisons(&self) {
-        let mut meetings = self.seen_peers.subscribe();
+        let mut seen_peers = self.seen_peers.subscribe();
         self.member.lifecycle.published().await;
-        while meetings.changed().await.is_ok() {
+        while seen_peers.changed().await.is_ok() {
             for attempt in 1..=ATTEMPTS {
-                let met = meetings.borrow_and_update().clone();
-                if self.compare_store(&met, attempt).await {
+                let seen = seen_peers.borrow_and_update().clone();
+                if self.compare_store(&seen, attempt).await {
                     break;
                 }
                 tokio::time::sleep(RETRY_INTERVAL * attempt).await;
@@ -219,8 +219,8 @@ impl Comparison {
         }
     }
 
-    /// Compares the hash of the whole store with the peers in `met`. Returns false if the comparison must be retried.
-    async fn compare_store(&self, met: &BTreeSet<u64>, attempt: u32) -> bool {
+    /// Compares the hash of the whole store with the peers in `seen`. Returns false if the comparison must be retried.
+    async fn compare_store(&self, seen: &BTreeSet<u64>, attempt: u32) -> bool {
         let state = &self.member;
         let own = hash_in_background(state, |member, should_continue| {
             member.reader.hash_now(should_continue)
@@ -234,7 +234,7 @@ impl Comparison {
         let mut votes = vec![self.vote(state.member_id, None, own.hash)];
         for (id, response) in self
             .request_hashes::<StoreHash>(
-                |id| met.contains(&id),
+                |id| seen.contains(&id),
                 (STORE_HASH, STORE_HASH_TIMEOUT),
                 &request,
             )
@@ -249,32 +249,39 @@ impl Comparison {
                     .extend(nonce.filter(|_| hash.hash == own.hash).map(|nonce| (id, nonce)));
             }
         }
-        let is_complete = votes.len() > met.len() && votes.iter().all(|vote| vote.hash == own.hash);
+        let is_complete =
+            votes.len() > seen.len() && votes.iter().all(|vote| vote.hash == own.hash);
         is_complete || self.conclude(&[votes], attempt, &format!("at revision {}", own.revision))
     }
 
     fn vote(&self, member_id: u64, nonce: Option<u64>, hash: u32) -> HashVote {
-        let has_agreed =
-            self.agreed.borrow().get(&member_id).is_some_and(|known| Some(*known) == nonce);
+        let has_agreed = self
+            .agreed
+            .borrow()
+            .get(&member_id)
+            .is_some_and(|agreed_nonce| Some(*agreed_nonce) == nonce);
         HashVote { member_id, hash, has_agreed: has_agreed || self.has_joined }
     }
 
     /// Tallies the votes on the local member's data, and acts on the verdict. Returns whether the comparison is
     /// finished.
-    fn conclude(&self, all: &[Vec<HashVote>], attempt: u32, what: &str) -> bool {
+    fn conclude(&self, ballots: &[Vec<HashVote>], attempt: u32, position: &str) -> bool {
         let state = &self.member;
         let voters = state.cluster.members().into_iter().filter(|member| !member.is_learner);
         let voters = voters.map(|member| member.id).collect();
-        let verdict =
-            all.iter().map(|votes| tally(votes, &voters)).max().unwrap_or(HashVoteOutcome::Agreed);
+        let verdict = ballots
+            .iter()
+            .map(|votes| tally(votes, &voters))
+            .max()
+            .unwrap_or(HashVoteOutcome::Agreed);
         let differing =
-            all.iter().flat_map(|votes| votes.iter().filter(|vote| vote.hash != votes[0].hash));
+            ballots.iter().flat_map(|votes| votes.iter().filter(|vote| vote.hash != votes[0].hash));
         let differing: BTreeSet<String> =
             differing.map(|vote| format!("{:x}", vote.member_id)).collect();
-        let reason = || format!("its data differ from those of a quorum of the members {what}");
+        let reason = || format!("its data differ from those of a quorum of the members {position}");
         match verdict {
             HashVoteOutcome::Agreed if !differing.is_empty() => {
-                tracing::warn!("peer-ids" = ?differing, "other members have different data {what}; a quorum agrees with this one");
+                tracing::warn!("peer-ids" = ?differing, "other members have different data {position}; a quorum agrees with this one");
             }
             HashVoteOutcome::Outvoted => state.stop_for(DataFault::Outvoted(reason())),
             HashVoteOutcome::Diverged => state.stop_for(DataFault::Damage(Damage {
@@ -282,7 +289,7 @@ impl Comparison {
                 reason: reason(),
             })),
             HashVoteOutcome::Split if attempt >= ATTEMPTS => {
-                tracing::error!("peer-ids" = ?differing, "members have different data {what}, and no quorum agrees");
+                tracing::error!("peer-ids" = ?differing, "members have different data {position}, and no quorum agrees");
                 state.alarms.raise_alarm_for(0, AlarmType::Corrupt);
             }
             HashVoteOutcome::Split | HashVoteOutcome::Unknown => return attempt >= ATTEMPTS,
@@ -291,17 +298,17 @@ impl Comparison {
         true
     }
 
-    /// Sends `request` concurrently to every peer for which `is_asked` returns true.
+    /// Sends `request` concurrently to every peer for which `should_ask` returns true.
     async fn request_hashes<T: DeserializeOwned>(
         &self,
-        is_asked: impl Fn(u64) -> bool,
-        (path, wait): (&str, Duration),
+        should_ask: impl Fn(u64) -> bool,
+        (path, timeout): (&str, Duration),
         request: &impl Serialize,
     ) -> Vec<(u64, Result<Hashed<T>, CallError>)> {
         let state = &self.member;
         let mut members = self.member.cluster.members();
-        members.retain(|member| member.id != state.member_id && is_asked(member.id));
-        let asking = members.iter().map(|member| async {
+        members.retain(|member| member.id != state.member_id && should_ask(member.id));
+        let requests = members.iter().map(|member| async {
             (
                 member.id,
                 protocol::call(
@@ -309,11 +316,11 @@ impl Comparison {
                     &member.peer_urls,
                     path,
                     request,
-                    wait,
+                    timeout,
                 )
                 .await,
             )
         });
-        join_all(asking).await
+        join_all(requests).await
     }
 }

@@ -42,7 +42,7 @@ pub(super) async fn send(
         audit.inspect(|audit| audit.on_call_end(&origin, "etched/StoreTransfer", None, outcome));
     };
     let refusal = check_sender(state, &request, from).await.err();
-    let nothing = Bytes::new();
+    let empty_response = Bytes::new();
     let text = refusal.as_ref().map(Refusal::to_string).unwrap_or_default();
     if let Some(refusal) = refusal {
         audit(String::new(), Outcome::Refused(&text));
@@ -60,14 +60,14 @@ pub(super) async fn send(
     let view = state.store.view();
     let mark = send_snapshot::mark(&view);
     tracing::warn!("remote-peer-id" = %format!("{id:x}"), index = mark.index, "sending the store to a member that repairs itself");
-    audit(format!("member {id:x}"), Outcome::Done(&nothing));
-    let (sender, parts) = mpsc::channel(CHANNEL_CAPACITY);
+    audit(format!("member {id:x}"), Outcome::Done(&empty_response));
+    let (sender, chunks) = mpsc::channel(CHANNEL_CAPACITY);
     let member = Arc::clone(state);
     let work = move || {
         etched_system::lower_priority();
-        let send = |part: Vec<u8>| {
+        let send = |chunk: Vec<u8>| {
             member.repair.mark_under_repair(id);
-            sender.blocking_send(Ok(part.into())).map_err(|_| io::ErrorKind::BrokenPipe.into())
+            sender.blocking_send(Ok(chunk.into())).map_err(|_| io::ErrorKind::BrokenPipe.into())
         };
         if let Err(error) = rows::write(&view, &|| !member.store.flush.is_stopping(), send) {
             // The receiver may be gone.
@@ -80,7 +80,7 @@ pub(super) async fn send(
         .threads
         .spawn("snapshot", work)
         .map_err(|error| Refusal::Failed(error.to_string()))?;
-    Ok(StoreStream { mark: protocol::write_mark(mark), chunks: parts })
+    Ok(StoreStream { mark: protocol::write_mark(mark), chunks })
 }
 
 async fn check_sender(
@@ -106,6 +106,6 @@ pub(super) fn check_no_corrupt_alarm(
     cluster: &SharedCluster,
     member_id: u64,
 ) -> Result<(), Refusal> {
-    let is_accused = |id| cluster.read().alarms.contains(&(id, AlarmType::Corrupt as i32));
-    if is_accused(0) || is_accused(member_id) { Err(Refusal::Corrupt) } else { Ok(()) }
+    let has_alarm = |id| cluster.read().alarms.contains(&(id, AlarmType::Corrupt as i32));
+    if has_alarm(0) || has_alarm(member_id) { Err(Refusal::Corrupt) } else { Ok(()) }
 }

@@ -40,14 +40,14 @@ pub(crate) async fn run<D: Disk>(member: &MemberState, files: &RepairFiles<D>) {
             free_bytes = free_bytes.min(free_now);
             let usable_bytes = free_now.saturating_add(member.store.measured_sizes().total_bytes);
             let members = member.cluster.members();
-            let others = monitor::remote_peer_urls(&member.cluster, member.member_id);
+            let peer_urls = monitor::remote_peer_urls(&member.cluster, member.member_id);
             let survey =
-                monitor::survey_peers(&member.config, &member.peers, member.cluster_id, &others)
+                monitor::survey_peers(&member.config, &member.peers, member.cluster_id, &peer_urls)
                     .await;
-            let found =
+            let full_disk =
                 FullDisk { own: member.identity.as_caller(), members, free_bytes, usable_bytes };
-            let is_spared = survey.can_spare(&found);
-            if !is_spared && disk.defers_alarm.load(Ordering::Acquire) {
+            let can_leave = survey.can_spare(&full_disk);
+            if !can_leave && disk.defers_alarm.load(Ordering::Acquire) {
                 // Write the marker now, because the member may restart before it has applied its alarm.
                 alarm::set_own_marker(
                     &member.lifecycle.threads,
@@ -57,14 +57,14 @@ pub(crate) async fn run<D: Disk>(member: &MemberState, files: &RepairFiles<D>) {
                 )
                 .await;
             }
-            disk.defers_alarm.store(is_spared, Ordering::Release);
-            if !is_spared {
+            disk.defers_alarm.store(can_leave, Ordering::Release);
+            if !can_leave {
                 member.alarms.raise_alarm(AlarmType::Nospace);
             } else if disk.lacks_space()
                 && (has_waited || member.raft.is_leader())
                 && disarm_own_alarm(member, &survey).await
             {
-                return member.stop_for(DataFault::FullDisk(found));
+                return member.stop_for(DataFault::FullDisk(full_disk));
             }
             has_waited = true;
             tokio::time::sleep(INTERVAL).await;

@@ -40,7 +40,7 @@ pub(super) async fn admit(state: &MemberState, request: JoinRequest) -> Result<J
     donor::check_no_corrupt_alarm(&state.cluster, state.member_id)?;
     let members = state.cluster.members();
     let old = survey::find_by_urls(&members, &urls);
-    let former = request.former.map(|of| of.member_id);
+    let former = request.former.map(|caller| caller.member_id);
     let joined = |member_id, members| Joined { cluster_id: state.cluster_id, member_id, members };
     if let Some(old) = old.filter(|old| old.client_urls.is_empty() && Some(old.id) != former) {
         // This member was already added, and has never served clients.
@@ -104,7 +104,8 @@ fn check_members(
 ) -> Result<(), Refusal> {
     let others = || members.iter().filter(|member| Some(*member) != old);
     let is_same = |member: &&Member| {
-        member.name == request.name || request.former.is_some_and(|of| of.member_id == member.id)
+        member.name == request.name
+            || request.former.is_some_and(|former| former.member_id == member.id)
     };
     if let Some(Member { id, name, peer_urls, .. }) = others().find(is_same) {
         return Err(Refusal::OtherUrls { id: *id, name: name.clone(), urls: peer_urls.join(",") });

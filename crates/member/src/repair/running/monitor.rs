@@ -122,7 +122,7 @@ async fn watch_histories(member: &MemberState) {
                 .await;
             continue;
         }
-        let before = member.identity.history();
+        let history_before = member.identity.history();
         let survey = survey_peers(&member.config, &member.peers, member.cluster_id, &others).await;
         // Check the local history from both before and after the survey, because a restored member can receive its
         // first entry at any moment.
@@ -130,23 +130,24 @@ async fn watch_histories(member: &MemberState) {
         let history = member.identity.history();
         let urls =
             member.cluster.read().members.get(&own.member_id).map(|own| own.peer_urls.clone());
-        let is_led = |history| survey.has_active_fork(own, urls.as_deref().unwrap_or(&[]), history);
-        if is_led(&before) && is_led(&history) {
+        let has_active_fork =
+            |history| survey.has_active_fork(own, urls.as_deref().unwrap_or(&[]), history);
+        if has_active_fork(&history_before) && has_active_fork(&history) {
             tracing::error!(
                 "this member stops serving, because a cluster with another history runs at its peers' addresses"
             );
             return member.stop_for(DataFault::OtherHistory { history, others });
         }
-        let mut apart = survey.forked_peer_urls(own, &history);
-        apart.retain(|urls| survey.forked_peer_urls(own, &before).contains(urls));
-        if !apart.is_empty() && apart != reported {
+        let mut forked_urls = survey.forked_peer_urls(own, &history);
+        forked_urls.retain(|urls| survey.forked_peer_urls(own, &history_before).contains(urls));
+        if !forked_urls.is_empty() && forked_urls != reported {
             tracing::error!(
-                "peer-urls" = ?apart,
+                "peer-urls" = ?forked_urls,
                 "what-to-do" = "restore the same snapshot on all members, or replace those that have the wrong data",
                 "these members have another history, so this one does not talk to them"
             );
         }
-        reported = apart;
+        reported = forked_urls;
         sleep(config.election_timeout).await;
     }
 }
@@ -154,12 +155,12 @@ async fn watch_histories(member: &MemberState) {
 /// Queries the peers once after startup, then retries until the origin is known.
 async fn learn_origin(member: &MemberState) {
     member.lifecycle.published().await;
-    let mut pause = INTERVAL;
+    let mut backoff = INTERVAL;
     while learn_from_peers(member).await.is_err() || member.identity.history().origin.is_none() {
         // Retry early when a peer connects, because it may just have been upgraded.
-        let _ = timeout(pause, member.repair.peer_connected.notified()).await;
+        let _ = timeout(backoff, member.repair.peer_connected.notified()).await;
         sleep(INTERVAL).await;
-        pause = LEARN_BACKOFF_MAX.min(2 * pause);
+        backoff = LEARN_BACKOFF_MAX.min(2 * backoff);
     }
 }
 
@@ -204,6 +205,7 @@ pub(crate) async fn survey_peers(
     cluster_id: u64,
     others: &[Vec<String>],
 ) -> Survey {
-    let wait = 2 * config.election_timeout;
-    Survey::collect(&peers.client, Some(cluster_id), others, &StatusRequest::default(), wait).await
+    let timeout = 2 * config.election_timeout;
+    Survey::collect(&peers.client, Some(cluster_id), others, &StatusRequest::default(), timeout)
+        .await
 }

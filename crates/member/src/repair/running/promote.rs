@@ -92,9 +92,9 @@ async fn fetch_view(
 /// If the local member is a learner, requests its promotion as soon as it has caught up.
 pub(crate) async fn run(state: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
     let caller = state.identity.as_caller();
-    let mut pause = BACKOFF_MIN;
-    let wait = state.config.request_timeout();
-    while state.config.has(Gate::AutoJoin) && wait_unless_stopped(pause, &mut stop).await {
+    let mut backoff = BACKOFF_MIN;
+    let timeout = state.config.request_timeout();
+    while state.config.has(Gate::AutoJoin) && wait_unless_stopped(backoff, &mut stop).await {
         if !state.lifecycle.is_published()
             || state.reads.wait_for_linearizable_read().await.is_err()
         {
@@ -112,7 +112,7 @@ pub(crate) async fn run(state: Arc<MemberState>, mut stop: watch::Receiver<bool>
         let mut refusals = Vec::new();
         for voter in &voters {
             let client = state.identity.client_for(voter.id);
-            match protocol::call::<()>(&client, &voter.peer_urls, PROMOTE, &caller, wait).await {
+            match protocol::call::<()>(&client, &voter.peer_urls, PROMOTE, &caller, timeout).await {
                 Ok(()) => return tracing::info!("this learner has caught up, and was promoted"),
                 Err(error) => refusals.push(format!("{}: {error}", voter.name)),
             }
@@ -122,6 +122,6 @@ pub(crate) async fn run(state: Arc<MemberState>, mut stop: watch::Receiver<bool>
             state.member_id
         );
         tracing::warn!(?refusals, "what-to-do" = advice, "this learner is not promoted yet");
-        pause = (2 * pause).min(wait);
+        backoff = (2 * backoff).min(timeout);
     }
 }

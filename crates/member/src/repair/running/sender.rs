@@ -17,8 +17,8 @@ pub(super) async fn fetch_status(
     urls: &[String],
 ) -> Result<Status, Refusal> {
     let request = StatusRequest::default();
-    let wait = config.request_timeout();
-    let status = protocol::call(&peers.client, urls, STATUS, &request, wait).await;
+    let timeout = config.request_timeout();
+    let status = protocol::call(&peers.client, urls, STATUS, &request, timeout).await;
     status.map_err(|error| Refusal::Unreachable { url: urls.join(","), reason: error.to_string() })
 }
 
@@ -30,8 +30,9 @@ pub(super) async fn check_ticket(
     urls: &[String],
     ticket: Option<Ticket>,
 ) -> Result<Standby, Refusal> {
-    let own = member.cluster.read().members.get(&member.member_id).map(|own| own.peer_urls.clone());
-    let digest = ticket.map(|ticket| ticket.digest(&own.unwrap_or_default()));
+    let local_urls =
+        member.cluster.read().members.get(&member.member_id).map(|local| local.peer_urls.clone());
+    let digest = ticket.map(|ticket| ticket.digest(&local_urls.unwrap_or_default()));
     match fetch_status(&member.config, &member.peers, urls).await? {
         Status::Standby(standby) if standby.digest == digest => Ok(standby),
         _ => Err(Refusal::OtherProcess(urls.join(","))),
@@ -43,10 +44,10 @@ pub(super) async fn check_address(urls: &[String], from: Option<IpAddr>) -> Resu
     for (scheme, authority) in urls.iter().filter_map(|url| url.split_once("://")) {
         let matches = match from.map(|from| from.to_canonical()) {
             None => scheme.starts_with("unix"),
-            Some(from) => look_up(authority).await.is_some_and(|found| {
-                found
-                    .iter()
-                    .any(|at| at.ip() == from || at.ip().is_loopback() && from.is_loopback())
+            Some(from) => look_up(authority).await.is_some_and(|addresses| {
+                addresses.iter().any(|address| {
+                    address.ip() == from || address.ip().is_loopback() && from.is_loopback()
+                })
             }),
         };
         if matches {
@@ -70,7 +71,7 @@ mod tests {
 
     #[tokio::test]
     async fn sender_address_must_match_the_peer_url_host() {
-        for (url, from, passes) in [
+        for (url, from, is_accepted) in [
             ("https://192.0.2.1:2380", "::ffff:192.0.2.1", true),
             ("https://192.0.2.1:2380", "192.0.2.2", false),
             ("https://192.0.2.1:2380", "127.0.0.1", false),
@@ -79,7 +80,7 @@ mod tests {
             ("unix://member:1", "a unix socket", true),
         ] {
             let checked = check_address(&[url.to_owned()], from.parse().ok()).await;
-            assert_eq!(checked.is_ok(), passes, "{from} for {url}");
+            assert_eq!(checked.is_ok(), is_accepted, "{from} for {url}");
         }
     }
 }

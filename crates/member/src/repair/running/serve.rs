@@ -43,27 +43,27 @@ pub async fn handle(
     path: &str,
     body: &[u8],
 ) -> Result<RepairResponse, Refusal> {
-    let repairs = member.config.has(Gate::SelfRepair);
-    let admits = member.config.has(Gate::AutoJoin);
+    let has_self_repair = member.config.has(Gate::SelfRepair);
+    let has_auto_join = member.config.has(Gate::AutoJoin);
     match path {
         STATUS => encode(&status(member, decode(body)?).await),
-        JOIN if admits => encode(&join::admit(member, decode(body)?).await?),
-        PROMOTE if admits => {
+        JOIN if has_auto_join => encode(&join::admit(member, decode(body)?).await?),
+        PROMOTE if has_auto_join => {
             let learner = decode(body)?;
             check_cluster(&member.identity, member.cluster_id, learner, None)?;
             encode(&promote::for_learner(member, learner.member_id).await?)
         }
-        ROLLING_HASH if repairs => {
+        ROLLING_HASH if has_self_repair => {
             let RollingRequest { caller, history, from, to } = decode(body)?;
             check_cluster(&member.identity, member.cluster_id, caller, history.as_ref())?;
             encode(&compare::rolling_hash(&member.repair, from, to).await)
         }
-        STORE_HASH if repairs => {
+        STORE_HASH if has_self_repair => {
             let StoreHashRequest { caller, history, revision } = decode(body)?;
             check_cluster(&member.identity, member.cluster_id, caller, history.as_ref())?;
             encode(&compare::store_hash(member, revision).await?)
         }
-        STORE if repairs => {
+        STORE if has_self_repair => {
             let request: StoreRequest = decode(body)?;
             check_cluster(&member.identity, member.cluster_id, request.caller, None)?;
             donor::send(member, request, from).await.map(RepairResponse::Store)

@@ -85,34 +85,34 @@ impl LocalLog {
         saved
     }
 
-    /// Returns the WAL if it contains every committed entry that a store at `at` lacks.
+    /// Returns the WAL if it contains every committed entry that a store at `mark` lacks.
     pub(crate) fn covering<D: Disk>(
         &self,
         files: &RepairFiles<D>,
-        at: &SnapshotMark,
+        mark: &SnapshotMark,
     ) -> Option<Self> {
-        if self.contains(at) || at.index > self.hard_state.commit {
+        if self.contains(mark) || mark.index > self.hard_state.commit {
             return Some(self.clone());
         }
-        let longer = Self::read_from(files, at.index).ok()?;
-        (longer.contains(at) && longer.last() == self.last()).then_some(longer)
+        let longer = Self::read_from(files, mark.index).ok()?;
+        (longer.contains(mark) && longer.last() == self.last()).then_some(longer)
     }
 
-    fn contains(&self, at: &SnapshotMark) -> bool {
-        let entry = (at.index, at.term);
+    fn contains(&self, mark: &SnapshotMark) -> bool {
+        let entry = (mark.index, mark.term);
         self.entries.contains(&entry) || entry == (self.mark.index, self.mark.term)
     }
 
-    /// Prepares the WAL to continue from a store at `at`.
+    /// Prepares the WAL to continue from a store at `mark`.
     fn continue_at<D: Disk>(
         &self,
         files: &RepairFiles<D>,
         config: &Config,
-        at: &SnapshotMark,
+        mark: &SnapshotMark,
     ) -> Result<(), StartError> {
         let disk = &files.disk;
         let dir = &files.paths.wal;
-        if self.contains(at) {
+        if self.contains(mark) {
             return Ok(etched_wal::make_durable(disk, dir)?);
         }
         let options = etched_wal::Options {
@@ -120,14 +120,15 @@ impl LocalLog {
             ..crate::state::config::wal_options(config)
         };
         let (wal, contents) = Wal::open(disk.clone(), dir, &self.mark, &options)?;
-        let before = contents.hard_state;
-        assert!(at.index >= before.commit, "a repair drops no committed entry");
-        let vote = if at.term > before.term { 0 } else { before.vote };
-        let hard_state = HardState { term: before.term.max(at.term), vote, commit: at.index };
-        let mut writer = Writer::new(wal, before);
+        let old_state = contents.hard_state;
+        assert!(mark.index >= old_state.commit, "a repair drops no committed entry");
+        let vote = if mark.term > old_state.term { 0 } else { old_state.vote };
+        let hard_state =
+            HardState { term: old_state.term.max(mark.term), vote, commit: mark.index };
+        let mut writer = Writer::new(wal, old_state);
         writer.write(&Append {
             number: 1,
-            snapshot: Some(at.clone()),
+            snapshot: Some(mark.clone()),
             hard_state,
             entries: Vec::new(),
         })?;
@@ -145,32 +146,32 @@ pub struct Replacement<'r, D> {
 }
 
 impl<D: Disk> Replacement<'_, D> {
-    /// Builds a store from `rows` at position `at`, and swaps it in for the damaged one. Returns the damaged file's new
-    /// name. After a crash at any step, the next start repeats the repair.
+    /// Builds a store from `rows` at position `mark`, and swaps it in for the damaged one. Returns the damaged file's
+    /// new name. After a crash at any step, the next start repeats the repair.
     ///
     /// # Errors
     /// Fails if the store could not be replaced.
-    pub fn run(&self, at: &SnapshotMark, rows: IncomingSnapshot) -> Result<String, StartError> {
+    pub fn run(&self, mark: &SnapshotMark, rows: IncomingSnapshot) -> Result<String, StartError> {
         let Self { files, config, log, damage, open } = *self;
         let disk = &files.disk;
         let store = &files.paths.store;
         let directory = store.parent().unwrap_or(&files.paths.member);
         let failed =
             |source| StartError::Io { action: format!("replace {}", store.display()), source };
-        let log = log.covering(files, at).ok_or_else(|| {
+        let log = log.covering(files, mark).ok_or_else(|| {
             failed(io::Error::other(format!(
                 "the WAL does not continue from a database at index {}",
-                at.index
+                mark.index
             )))
         })?;
         files.free_space();
         disk.create_dir(directory).map_err(failed)?;
         let builder = StoreBuilder { disk, open, should_continue: &|| true };
-        builder.build(&ReceivedSnapshots::default(), directory, at, rows).map_err(failed)?;
-        let aside = files.quarantine(damage).map_err(failed)?;
-        log.continue_at(files, config, at)?;
-        disk.rename(&snapshot_path(directory, at.index), store).map_err(failed)?;
+        builder.build(&ReceivedSnapshots::default(), directory, mark, rows).map_err(failed)?;
+        let quarantined = files.quarantine(damage).map_err(failed)?;
+        log.continue_at(files, config, mark)?;
+        disk.rename(&snapshot_path(directory, mark.index), store).map_err(failed)?;
         disk.sync_dir(directory).and_then(|()| files.record_repair(damage.kind)).map_err(failed)?;
-        Ok(aside)
+        Ok(quarantined)
     }
 }

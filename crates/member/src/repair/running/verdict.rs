@@ -34,15 +34,15 @@ pub(super) enum HashVoteOutcome {
 
 /// Counts the votes. The first vote must be the local member's.
 pub(super) fn tally(votes: &[HashVote], voters: &BTreeSet<u64>) -> HashVoteOutcome {
-    let mut sides = BTreeMap::<u32, Vec<&HashVote>>::new();
+    let mut groups = BTreeMap::<u32, Vec<&HashVote>>::new();
     for vote in votes.iter().filter(|vote| voters.contains(&vote.member_id)) {
-        sides.entry(vote.hash).or_default().push(vote);
+        groups.entry(vote.hash).or_default().push(vote);
     }
-    match sides.iter().find(|(_, side)| side.len() > voters.len() / 2) {
+    match groups.iter().find(|(_, group)| group.len() > voters.len() / 2) {
         Some((hash, _)) if *hash == votes[0].hash => HashVoteOutcome::Agreed,
-        Some((_, side)) if side.iter().any(|vote| vote.has_agreed) => HashVoteOutcome::Diverged,
+        Some((_, group)) if group.iter().any(|vote| vote.has_agreed) => HashVoteOutcome::Diverged,
         Some(_) => HashVoteOutcome::Outvoted,
-        None if sides.len() > 1 => HashVoteOutcome::Split,
+        None if groups.len() > 1 => HashVoteOutcome::Split,
         None => HashVoteOutcome::Unknown,
     }
 }
@@ -54,7 +54,7 @@ mod tests {
     #[test]
     fn tally_needs_a_voter_quorum_and_prior_agreement_to_report_divergence() {
         use HashVoteOutcome::{Agreed, Diverged, Outvoted, Split, Unknown};
-        for (hashes, agreed, wanted) in [
+        for (hashes, agreed, expected) in [
             (&[(1, 7), (2, 7), (3, 8)][..], 3, Agreed),
             (&[(1, 7), (2, 8), (3, 8)], 0, Outvoted),
             (&[(1, 7), (2, 8), (3, 8)], 3, Diverged),
@@ -70,7 +70,7 @@ mod tests {
             let vote =
                 |&(member_id, hash)| HashVote { member_id, hash, has_agreed: member_id == agreed };
             let votes: Vec<HashVote> = hashes.iter().map(vote).collect();
-            assert_eq!(tally(&votes, &BTreeSet::from([1, 2, 3])), wanted, "{hashes:?}");
+            assert_eq!(tally(&votes, &BTreeSet::from([1, 2, 3])), expected, "{hashes:?}");
         }
     }
 }

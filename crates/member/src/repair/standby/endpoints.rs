@@ -25,10 +25,10 @@ pub struct StandbyEndpoints {
 impl StandbyEndpoints {
     pub(super) fn new(
         standby: Standby,
-        finding: Option<&DataFault>,
+        fault: Option<&DataFault>,
         past_repairs: Vec<PastRepair>,
     ) -> Self {
-        let transition = finding.map(|finding| match finding {
+        let transition = fault.map(|fault| match fault {
             DataFault::Damage(damage) => Transition::Repair(damage.kind),
             DataFault::OlderCopy(_) => Transition::Wait(WaitReason::OlderCopy),
             DataFault::OtherHistory { .. } => Transition::Wait(WaitReason::OtherHistory),

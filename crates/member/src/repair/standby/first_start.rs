@@ -33,17 +33,17 @@ pub(super) fn decide(config: &Config, survey: &Survey) -> FirstStart {
     }
     let is_new = config.initial_cluster_state == ClusterState::New;
     let confirmed = survey.views().find(|view| view.is_confirmed);
-    let have_answered = survey.0.iter().all(|(_, status)| {
+    let all_responded = survey.0.iter().all(|(_, status)| {
         matches!(status, Ok(Status::Running(_) | Status::Standby(Standby { damage: None, .. })))
     });
-    if is_new && !have_answered && confirmed.is_none() {
+    if is_new && !all_responded && confirmed.is_none() {
         return FirstStart::Wait;
     }
-    let is_configured = |own: InitialCluster| {
+    let is_configured = |initial: InitialCluster| {
         survey.views().all(|view| {
-            view.cluster_id == own.cluster_id
+            view.cluster_id == initial.cluster_id
                 && !was_restored(view)
-                && view.members.iter().any(|member| member.id == own.member_id)
+                && view.members.iter().any(|member| member.id == initial.member_id)
         })
     };
     // If the flags describe no valid cluster or name no peer to join, proceed and let startup report the error.
@@ -67,9 +67,10 @@ pub(super) fn has_served(config: &Config, survey: &Survey) -> bool {
 
 /// Refuses to start with an empty store in a cluster that was restored from a snapshot.
 pub(super) fn refuse_if_peers_restored(config: &Config, survey: &Survey) -> Result<(), StartError> {
-    let own = InitialCluster::for_restart(config).filter(|_| !has_served(config, survey));
-    let is_own =
-        |view: &ClusterView| own.as_ref().is_some_and(|own| own.cluster_id == view.cluster_id);
+    let initial = InitialCluster::for_restart(config).filter(|_| !has_served(config, survey));
+    let is_own = |view: &ClusterView| {
+        initial.as_ref().is_some_and(|initial| initial.cluster_id == view.cluster_id)
+    };
     match survey.views().find(|view| is_own(view) && was_restored(view)) {
         Some(view) => Err(StartError::Bootstrap(format!(
             "the member at {} was restored from a snapshot, but this one has no data. Restore the same snapshot here, or \
@@ -105,10 +106,11 @@ mod tests {
     }
 
     fn view(change: impl FnOnce(&mut ClusterView)) -> Result<Status, CallError> {
-        let begins = InitialCluster::for_new_cluster(&config()).expect("three members");
+        let initial_cluster =
+            InitialCluster::for_new_cluster(&config()).expect("the initial cluster is valid");
         let mut view = ClusterView {
-            cluster_id: begins.cluster_id,
-            members: begins.initial_members,
+            cluster_id: initial_cluster.cluster_id,
+            members: initial_cluster.initial_members,
             ..ClusterView::default()
         };
         change(&mut view);
@@ -121,7 +123,7 @@ mod tests {
         let standby = |damage: Option<&str>| {
             Ok(Status::Standby(Standby { damage: damage.map(str::to_owned), ..Standby::default() }))
         };
-        let silent = || Err(CallError::Failed("refused".to_owned()));
+        let unreachable = || Err(CallError::Failed("refused".to_owned()));
         let served = |view: &mut ClusterView| {
             view.members.iter_mut().for_each(|member| member.client_urls.push("url".to_owned()));
         };
@@ -131,27 +133,27 @@ mod tests {
         };
         let restored =
             |view: &mut ClusterView| view.history.get_or_insert_default().origin = Some(2);
-        for (state, statuses, wanted) in [
+        for (state, statuses, expected) in [
             (New, [standby(None), standby(None)], "Bootstrap"),
             (New, [standby(None), view(|_| ())], "Bootstrap"),
-            (New, [silent(), view(|view| view.is_confirmed = true)], "Bootstrap"),
-            (New, [standby(None), silent()], "Wait"),
+            (New, [unreachable(), view(|view| view.is_confirmed = true)], "Bootstrap"),
+            (New, [standby(None), unreachable()], "Wait"),
             (New, [standby(None), standby(Some("a checksum"))], "Wait"),
-            (New, [silent(), view(|_| ())], "Wait"),
-            (New, [silent(), view(served)], "Join"),
+            (New, [unreachable(), view(|_| ())], "Wait"),
+            (New, [unreachable(), view(served)], "Join"),
             (New, [view(|_| ()), view(removed)], "Join"),
             (New, [standby(None), view(|view| view.cluster_id += 1)], "Added"),
             (New, [standby(None), view(restored)], "Added"),
-            (Existing, [silent(), view(|_| ())], "Added"),
+            (Existing, [unreachable(), view(|_| ())], "Added"),
             (Existing, [view(|_| ()), view(served)], "Join"),
             (Existing, [standby(None), standby(None)], "Join"),
         ] {
             let survey = Survey(statuses.into_iter().map(|status| (Vec::new(), status)).collect());
-            let found = format!(
+            let decision = format!(
                 "{:?}",
                 decide(&Config { initial_cluster_state: state, ..config() }, &survey)
             );
-            assert!(found.starts_with(wanted), "{found} for {survey:?}");
+            assert!(decision.starts_with(expected), "{decision} for {survey:?}");
         }
     }
 }

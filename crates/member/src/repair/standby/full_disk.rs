@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use etched_wal::disk::Disk;
 
-use super::round::{StandbyHost, StandbyState, Step, Wait};
+use super::standby_state::{StandbyHost, StandbyState, Step, Wait};
 use crate::lifecycle::WaitReason;
 use crate::repair::evidence::damage::FullDisk;
 use crate::repair::evidence::survey::Survey;
@@ -17,22 +17,22 @@ const GAINED_BYTES: u64 = 8 << 20;
 const RETRY_INTERVAL: Duration = Duration::from_mins(5);
 
 pub(super) fn step<D: Disk>(
-    round: &StandbyState<'_, D, impl StandbyHost>,
+    state: &StandbyState<'_, D, impl StandbyHost>,
     survey: &Survey,
-    found: &FullDisk,
+    full_disk: &FullDisk,
 ) -> Step {
-    let free = round.files.free_bytes();
-    if free.saturating_sub(found.free_bytes) >= GAINED_BYTES
-        || clock::since(round.began) >= RETRY_INTERVAL
-        || !survey.can_spare(found)
+    let free = state.files.free_bytes();
+    if free.saturating_sub(full_disk.free_bytes) >= GAINED_BYTES
+        || clock::since(state.began) >= RETRY_INTERVAL
+        || !survey.can_spare(full_disk)
     {
         return Step::Start;
     }
-    let otherwise = if survey.has_quorum() { "; or replace the member" } else { "" };
+    let alternative = if survey.has_quorum() { "; or replace the member" } else { "" };
     Step::Wait(Wait {
         reason: WaitReason::FullDisk,
         local_state: format!("a full disk, with {free} free bytes"),
         cause: "the other members have space, and continue without this one".to_owned(),
-        advice: format!("make space on the disk, and this member returns by itself{otherwise}"),
+        advice: format!("make space on the disk, and this member returns by itself{alternative}"),
     })
 }

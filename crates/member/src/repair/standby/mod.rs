@@ -4,7 +4,7 @@
 //! ```text
 //! files, fault ────> survey ─┬─ a damaged store ──> store: copy the store of a peer ────────┬─> start
 //!                      ^     ├─ no usable WAL ────> join: form a cluster, or get an id ─────┤     │ fails with damage
-//!                      │     └─ intact data ──────> sound: from the running cluster? ───────┘     │
+//!                      │     └─ intact data ──────> intact: from the running cluster? ──────┘     │
 //!                      └────────────────────────────── wait ──────────────────────────────────────┘
 //! ```
 //! Each round re-evaluates the current files and peer responses, so the member proceeds once the reason for waiting is
@@ -13,9 +13,9 @@
 mod endpoints;
 mod first_start;
 mod full_disk;
+mod intact;
 mod join;
-mod round;
-mod sound;
+mod standby_state;
 mod store;
 
 use std::sync::Arc;
@@ -40,8 +40,8 @@ use crate::state::config::Config;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 pub use endpoints::StandbyEndpoints;
-pub use round::StandbyHost;
-use round::{StandbyState, Step, Wait, io};
+pub use standby_state::StandbyHost;
+use standby_state::{StandbyState, Step, Wait, io};
 
 /// The delay between surveys of the peers.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -70,14 +70,14 @@ pub struct Start<'s, D> {
     config: &'s Config,
     secret: Option<&'s JoinSecret>,
     files: RepairFiles<D>,
-    finding: Option<DataFault>,
+    fault: Option<DataFault>,
     /// Delay before the files are checked again. `None` if reading them again would abort the process.
     recheck_after: Option<Duration>,
     repairs: u32,
 }
 
 impl<'s, D: Disk> Start<'s, D> {
-    /// `finding` is the fault that stopped the member earlier in this process. `has_panicked` is set if a damaged store
+    /// `fault` is the fault that stopped the member earlier in this process. `has_panicked` is set if a damaged store
     /// caused a panic.
     ///
     /// # Errors
@@ -87,19 +87,19 @@ impl<'s, D: Disk> Start<'s, D> {
         config: &'s Config,
         secret: Option<&'s JoinSecret>,
         disk: D,
-        finding: Option<DataFault>,
+        fault: Option<DataFault>,
         has_panicked: bool,
     ) -> Result<Self, StartError> {
         let files = RepairFiles::new(disk, config);
         // Persist the fault. Otherwise a later start would serve the faulty data until its first hash comparison.
-        let noted = match &finding {
+        let write_result = match &fault {
             Some(DataFault::Damage(damage)) if damage.kind == DamageKind::Divergence => {
                 files.set_damage(damage)
             }
             Some(DataFault::Outvoted(reason)) => files.set_outvoted(reason),
             _ => Ok(()),
         };
-        let outvoted = noted
+        let outvoted = write_result
             .and_then(|()| files.outvoted(config.force_new_cluster))
             .map_err(io("record that the data differ"))?;
         let mut recorded = files.damage();
@@ -111,29 +111,28 @@ impl<'s, D: Disk> Start<'s, D> {
             files.verify_at_next_start();
             files.clear_damage().map_err(io("remove the record of damage"))?;
         }
-        let finding =
-            finding.or(recorded.map(DataFault::Damage)).or(outvoted.map(DataFault::Outvoted));
-        if let Some(finding) = finding.as_ref().filter(|finding| !finding.allows_standby(config)) {
-            refuse_different_data(&files, finding)?;
+        let fault = fault.or(recorded.map(DataFault::Damage)).or(outvoted.map(DataFault::Outvoted));
+        if let Some(fault) = fault.as_ref().filter(|fault| !fault.allows_standby(config)) {
+            refuse_different_data(&files, fault)?;
         }
-        let finding = finding.filter(|finding| can_enter_standby(config, &files, finding));
+        let fault = fault.filter(|fault| can_enter_standby(config, &files, fault));
         let recheck_after = (!has_panicked).then_some(RECHECK_BACKOFF_MIN);
-        Ok(Self { config, secret, files, finding, recheck_after, repairs: 0 })
+        Ok(Self { config, secret, files, fault, recheck_after, repairs: 0 })
     }
 
     /// Returns whether [`Self::prepare`] has anything to do. A single server with default settings queries no peers.
     pub fn needs_peers(&self) -> bool {
         let config = self.config;
-        let asks = config.has(Gate::AutoJoin)
+        let checks_peers = config.has(Gate::AutoJoin)
             || config.has(Gate::SelfRepair) && has_peers(config, &self.files);
-        self.finding.is_some() || asks && !config.force_new_cluster
+        self.fault.is_some() || checks_peers && !config.force_new_cluster
     }
 
     /// Returns whether [`Self::prepare`] only checks a first start. It then queries the peers once, and neither waits
     /// nor calls [`StandbyHost::listen`].
     pub fn only_checks_first_start(&self) -> bool {
         let RepairFiles { disk, paths } = &self.files;
-        self.finding.is_none()
+        self.fault.is_none()
             && !self.config.has(Gate::AutoJoin)
             && etched_wal::exists(disk, &paths.wal).is_ok_and(|has_log| !has_log)
     }
@@ -142,25 +141,22 @@ impl<'s, D: Disk> Start<'s, D> {
     ///
     /// # Errors
     /// Fails if the member must not start. Pass the error to [`Self::on_failure`].
-    pub async fn prepare(
-        &mut self,
-        machine: &impl StandbyHost,
-    ) -> Result<StartContext, StartError> {
+    pub async fn prepare(&mut self, host: &impl StandbyHost) -> Result<StartContext, StartError> {
         let config = self.config;
         let began = clock::now();
-        let mut round =
-            StandbyState::new(config, self.secret, &self.files, machine, self.finding.take())?;
-        let mut listens = false;
+        let mut state =
+            StandbyState::new(config, self.secret, &self.files, host, self.fault.take())?;
+        let mut is_listening = false;
         let mut has_waited = false;
         let mut next_report = began
-            + if round.finding.is_some() { Duration::ZERO } else { 3 * config.election_timeout };
+            + if state.fault.is_some() { Duration::ZERO } else { 3 * config.election_timeout };
         loop {
-            if !listens && (has_waited || round.finding.is_some() || round.should_auto_join()) {
-                machine.listen(Arc::clone(&round.endpoints))?;
-                listens = true;
+            if !is_listening && (has_waited || state.fault.is_some() || state.should_auto_join()) {
+                host.listen(Arc::clone(&state.endpoints))?;
+                is_listening = true;
             }
-            let survey = survey_peers(&mut round, listens).await;
-            let wait = match step(&mut round, &survey).await? {
+            let survey = survey_peers(&mut state, is_listening).await;
+            let wait = match step(&mut state, &survey).await? {
                 Step::Start => return Ok(StartContext { joined: None, survey }),
                 Step::Repaired(joined) => {
                     self.repairs += 1;
@@ -168,21 +164,21 @@ impl<'s, D: Disk> Start<'s, D> {
                 }
                 Step::Wait(wait) => wait,
             };
-            round.endpoints.advance(Transition::Wait(wait.reason));
-            round.endpoints.set_free_bytes(self.files.free_bytes());
-            if machine.should_stop() {
+            state.endpoints.advance(Transition::Wait(wait.reason));
+            state.endpoints.set_free_bytes(self.files.free_bytes());
+            if host.should_stop() {
                 return Err(StartError::Bootstrap(format!(
                     "this member has {}, and cannot start: {}",
                     wait.local_state, wait.cause
                 )));
             }
-            if !listens {
+            if !is_listening {
                 next_report = began;
             }
             report(&wait, &survey, &mut next_report);
             if let Some(after) = self.recheck_after
                 && clock::since(began) >= after
-                && round.may_have_healed()
+                && state.may_have_healed()
             {
                 self.recheck_after = Some(RECHECK_BACKOFF_MAX.min(2 * after));
                 self.files.verify_at_next_start();
@@ -199,15 +195,14 @@ impl<'s, D: Disk> Start<'s, D> {
     /// Returns `error` if no repair can remove its cause.
     pub fn on_failure(&mut self, error: StartError) -> Result<(), StartError> {
         let RepairFiles { disk, paths } = &self.files;
-        let finding = match &error {
+        let fault = match &error {
             StartError::Replay(text) if lost_entries::is_recorded(disk, &paths.wal) => {
                 Some(DataFault::OlderCopy(text.clone()))
             }
             error => Damage::from_start_error(error, disk, paths).map(DataFault::Damage),
         };
-        self.finding =
-            finding.filter(|finding| can_enter_standby(self.config, &self.files, finding));
-        if self.finding.is_some() && self.repairs < REPAIRS_PER_START { Ok(()) } else { Err(error) }
+        self.fault = fault.filter(|fault| can_enter_standby(self.config, &self.files, fault));
+        if self.fault.is_some() && self.repairs < REPAIRS_PER_START { Ok(()) } else { Err(error) }
     }
 }
 
@@ -226,34 +221,35 @@ pub async fn check_opened<D: Disk>(
 
 /// Refuses to start on data marked as diverged or outvoted. A start rediscovers other damage by itself, but without
 /// `SelfRepair` it does not compare its data with its peers.
-fn refuse_different_data<D>(files: &RepairFiles<D>, finding: &DataFault) -> Result<(), StartError> {
-    let marker = match finding {
+fn refuse_different_data<D>(files: &RepairFiles<D>, fault: &DataFault) -> Result<(), StartError> {
+    let marker = match fault {
         DataFault::Outvoted(_) => OUTVOTED,
         DataFault::Damage(damage) if damage.kind == DamageKind::Divergence => DAMAGE,
         _ => return Ok(()),
     };
     Err(StartError::Bootstrap(format!(
-        "this member was stopped because {finding}. Start it with SelfRepair, or delete {} to serve this data",
+        "this member was stopped because {fault}. Start it with SelfRepair, or delete {} to serve this data",
         files.paths.member.join(marker).display()
     )))
 }
 
-/// Returns whether a member with the fault `finding` enters standby instead of exiting.
+/// Returns whether a member with `fault` enters standby instead of exiting.
 pub fn can_enter_standby<D: Disk>(
     config: &Config,
     files: &RepairFiles<D>,
-    finding: &DataFault,
+    fault: &DataFault,
 ) -> bool {
-    finding.allows_standby(config)
-        && (matches!(finding, DataFault::OtherHistory { .. } | DataFault::FullDisk(_))
+    fault.allows_standby(config)
+        && (matches!(fault, DataFault::OtherHistory { .. } | DataFault::FullDisk(_))
             || has_peers(config, files))
 }
 
 /// Called when the member has just learned of its removal. Returns whether it was replaced automatically while its
 /// volume was missing, in which case it rejoins the cluster.
 pub(crate) async fn was_replaced(member: &MemberState) -> bool {
-    let own = member.cluster.read().members.get(&member.member_id).map(|own| own.peer_urls.clone());
-    let Some(urls) = own.filter(|_| member.config.has(Gate::AutoJoin)) else { return false };
+    let local_urls =
+        member.cluster.read().members.get(&member.member_id).map(|local| local.peer_urls.clone());
+    let Some(urls) = local_urls.filter(|_| member.config.has(Gate::AutoJoin)) else { return false };
     let survey = monitor::survey_peers(
         &member.config,
         &member.peers,
@@ -272,8 +268,8 @@ pub(crate) async fn was_replaced(member: &MemberState) -> bool {
 pub(crate) async fn refuse_foreign_removal(member: &MemberState) -> Result<(), StartError> {
     let id = member.member_id;
     let history = member.identity.history();
-    let own = member.cluster.read().members.get(&id).map(|own| own.peer_urls.clone());
-    let Some(urls) = own.filter(|_| history.began_with_restore()) else { return Ok(()) };
+    let local_urls = member.cluster.read().members.get(&id).map(|local| local.peer_urls.clone());
+    let Some(urls) = local_urls.filter(|_| history.began_with_restore()) else { return Ok(()) };
     let survey = monitor::survey_peers(
         &member.config,
         &member.peers,
@@ -309,18 +305,18 @@ fn has_peers<D: Disk>(config: &Config, files: &RepairFiles<D>) -> bool {
 }
 
 async fn survey_peers<D: Disk>(
-    round: &mut StandbyState<'_, D, impl StandbyHost>,
+    state: &mut StandbyState<'_, D, impl StandbyHost>,
     is_waiting: bool,
 ) -> Survey {
-    let config = round.config;
-    let others = round.survey_targets();
+    let config = state.config;
+    let others = state.survey_targets();
     let waiting =
-        round.endpoints.phase().expects_help().then(|| config.advertise_peer_urls.clone());
-    let standby = match round.endpoints.phase() {
-        Phase::Waiting(reason) => Some((round.own_urls().to_vec(), reason.name().to_owned())),
+        state.endpoints.phase().expects_help().then(|| config.advertise_peer_urls.clone());
+    let standby = match state.endpoints.phase() {
+        Phase::Waiting(reason) => Some((state.own_urls().to_vec(), reason.name().to_owned())),
         _ => None,
     };
-    let (request, wait) = match is_waiting {
+    let (request, timeout) = match is_waiting {
         // The timeout covers connecting, the TLS handshake, the request and a read index.
         true => (
             StatusRequest { confirm: true, waiting: waiting.unwrap_or_default(), standby },
@@ -328,33 +324,33 @@ async fn survey_peers<D: Disk>(
         ),
         false => (StatusRequest::default(), config.election_timeout.min(CHECK_TIMEOUT_MAX)),
     };
-    let cluster_id = round.saved.as_ref().map(|saved| saved.cluster_id);
-    let survey = Survey::collect(round.host.client(), cluster_id, &others, &request, wait).await;
-    round.keep_callers(survey)
+    let cluster_id = state.saved.as_ref().map(|saved| saved.cluster_id);
+    let survey = Survey::collect(state.host.client(), cluster_id, &others, &request, timeout).await;
+    state.keep_known_callers(survey)
 }
 
 async fn step<D: Disk>(
-    round: &mut StandbyState<'_, D, impl StandbyHost>,
+    state: &mut StandbyState<'_, D, impl StandbyHost>,
     survey: &Survey,
 ) -> Result<Step, StartError> {
-    match round.finding.clone() {
+    match state.fault.clone() {
         Some(DataFault::Damage(damage)) if damage.kind == DamageKind::Member => {
-            join::step(round, survey, Some(&damage)).await
+            join::step(state, survey, Some(&damage)).await
         }
-        Some(DataFault::Damage(damage)) => store::step(round, survey, &damage).await,
-        Some(DataFault::FullDisk(found)) => Ok(full_disk::step(round, survey, &found)),
-        None if round.should_auto_join() => join::step(round, survey, None).await,
-        None if !round.has_log => {
-            first_start::refuse_if_peers_restored(round.config, survey).map(|()| Step::Start)
+        Some(DataFault::Damage(damage)) => store::step(state, survey, &damage).await,
+        Some(DataFault::FullDisk(full_disk)) => Ok(full_disk::step(state, survey, &full_disk)),
+        None if state.should_auto_join() => join::step(state, survey, None).await,
+        None if !state.has_log => {
+            first_start::refuse_if_peers_restored(state.config, survey).map(|()| Step::Start)
         }
-        _ => sound::step(round, survey),
+        _ => intact::step(state, survey),
     }
 }
 
 /// Periodically logs why the member is waiting.
-fn report(wait: &Wait, survey: &Survey, next: &mut Instant) {
-    if clock::now() >= *next {
-        *next = clock::now() + REPORT_INTERVAL;
+fn report(wait: &Wait, survey: &Survey, next_report: &mut Instant) {
+    if clock::now() >= *next_report {
+        *next_report = clock::now() + REPORT_INTERVAL;
         let awaited = match wait.reason {
             WaitReason::FullDisk => "space on the disk",
             _ => "the other members",

@@ -38,13 +38,13 @@ impl InitialCluster {
     /// # Errors
     /// [`StartError::Bootstrap`].
     pub fn for_new_cluster(config: &Config) -> Result<Self, StartError> {
-        let first = configured_members(config)?;
-        let member_id = find_local_member(config, &first)?.id;
-        let ids: Vec<u64> = first.iter().map(|member| member.id).collect();
+        let members = configured_members(config)?;
+        let member_id = find_local_member(config, &members)?.id;
+        let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
         Ok(Self {
             member_id,
             cluster_id: id::cluster_id(&ids),
-            initial_members: first,
+            initial_members: members,
             remotes: Vec::new(),
         })
     }
@@ -55,23 +55,23 @@ impl InitialCluster {
     /// [`StartError::Bootstrap`] with etcd's text.
     pub fn for_existing_cluster(
         config: &Config,
-        there: ExistingCluster,
+        existing: ExistingCluster,
     ) -> Result<Self, StartError> {
         let mut configured = configured_members(config)?;
-        match_by_urls(&mut configured, &there.members).map_err(|reason| {
-            let there = format_cluster(&there);
-            StartError::Bootstrap(format!("error validating peerURLs {there}: {reason}"))
+        match_by_urls(&mut configured, &existing.members).map_err(|reason| {
+            let existing = format_cluster(&existing);
+            StartError::Bootstrap(format!("error validating peerURLs {existing}: {reason}"))
         })?;
-        let learners = there.members.iter().filter(|member| member.is_learner).count();
+        let learners = existing.members.iter().filter(|member| member.is_learner).count();
         if learners > config.max_learners {
             let text = "membership: too many learner members in cluster";
             return Err(StartError::Bootstrap(text.to_owned()));
         }
         Ok(Self {
             member_id: find_local_member(config, &configured)?.id,
-            cluster_id: there.cluster_id,
+            cluster_id: existing.cluster_id,
             initial_members: Vec::new(),
-            remotes: there.members,
+            remotes: existing.members,
         })
     }
 
@@ -130,18 +130,19 @@ enum Mismatch {
     SameUrls,
 }
 
-/// Gives each configured member (`configured`) the id of the existing member (`there`) that has the same URLs.
-fn match_by_urls(configured: &mut [Member], there: &[Member]) -> Result<(), Mismatch> {
-    if configured.len() != there.len() {
+/// Gives each configured member (`configured`) the id of the existing member (`existing`) that has the same URLs.
+fn match_by_urls(configured: &mut [Member], existing: &[Member]) -> Result<(), Mismatch> {
+    if configured.len() != existing.len() {
         return Err(Mismatch::Count);
     }
     let mut matched = vec![false; configured.len()];
-    for member in there {
-        let urls: Vec<&[String]> = configured.iter().map(|own| &own.peer_urls[..]).collect();
-        let place = same_urls::position(&urls, &member.peer_urls)
+    for member in existing {
+        let urls: Vec<&[String]> =
+            configured.iter().map(|candidate| &candidate.peer_urls[..]).collect();
+        let position = same_urls::position(&urls, &member.peer_urls)
             .ok_or_else(|| Mismatch::Unknown { id: member.id, urls: member.peer_urls.join(" ") })?;
-        configured[place].id = member.id;
-        matched[place] = true;
+        configured[position].id = member.id;
+        matched[position] = true;
     }
     if matched.contains(&false) {
         return Err(Mismatch::SameUrls);
@@ -149,13 +150,13 @@ fn match_by_urls(configured: &mut [Member], there: &[Member]) -> Result<(), Mism
     Ok(())
 }
 
-fn format_cluster(there: &ExistingCluster) -> String {
-    let members: Vec<String> = there
+fn format_cluster(existing: &ExistingCluster) -> String {
+    let members: Vec<String> = existing
         .members
         .iter()
         .map(|member| format!("{:x}:{}", member.id, member.peer_urls.join(",")))
         .collect();
-    format!("{{ClusterID:{:x} Members:[{}]}}", there.cluster_id, members.join(" "))
+    format!("{{ClusterID:{:x} Members:[{}]}}", existing.cluster_id, members.join(" "))
 }
 
 #[cfg(test)]
@@ -184,7 +185,7 @@ mod tests {
         }
     }
 
-    fn there(urls: &[(u64, &str)]) -> ExistingCluster {
+    fn existing_cluster(urls: &[(u64, &str)]) -> ExistingCluster {
         let member = |&(id, url): &(u64, &str)| Member {
             id,
             peer_urls: vec![url.to_owned()],
@@ -197,8 +198,8 @@ mod tests {
     fn new_cluster_members_compute_the_same_ids_as_etcd() {
         let a = InitialCluster::for_new_cluster(&config("a"));
         let b = InitialCluster::for_new_cluster(&config("b"));
-        let a = a.expect("a cluster");
-        let b = b.expect("a cluster");
+        let a = a.expect("the initial cluster is valid");
+        let b = b.expect("the initial cluster is valid");
         assert_eq!((&a.initial_members, a.cluster_id), (&b.initial_members, b.cluster_id));
         assert_ne!(a.member_id, b.member_id);
         assert!(a.initial_members.is_sorted_by_key(|member| member.id));
@@ -220,56 +221,60 @@ mod tests {
             (3, "http://127.0.0.1:12380"),
             (5, "http://127.0.0.1:32380"),
         ];
-        let begins = InitialCluster::for_existing_cluster(&configured, there(&known))
-            .expect("all are there");
-        assert_eq!((begins.member_id, begins.cluster_id), (7, 9));
-        assert!(begins.initial_members.is_empty());
-        assert_eq!(begins.remotes.len(), 3);
+        let initial_cluster =
+            InitialCluster::for_existing_cluster(&configured, existing_cluster(&known))
+                .expect("all peer URLs match");
+        assert_eq!((initial_cluster.member_id, initial_cluster.cluster_id), (7, 9));
+        assert!(initial_cluster.initial_members.is_empty());
+        assert_eq!(initial_cluster.remotes.len(), 3);
     }
 
     #[test]
     fn join_fails_if_the_peer_urls_do_not_match_the_cluster() {
-        let refused = |known: &[(u64, &str)]| {
-            InitialCluster::for_existing_cluster(&config("b"), there(known))
-                .expect_err("not there")
+        let join_error = |known: &[(u64, &str)]| {
+            InitialCluster::for_existing_cluster(&config("b"), existing_cluster(known))
+                .expect_err("the peer URLs do not match")
                 .to_string()
         };
         let two = [(3, "http://127.0.0.1:12380"), (5, "http://127.0.0.1:32380")];
-        assert!(refused(&two).ends_with("member count is unequal"));
+        assert!(join_error(&two).ends_with("member count is unequal"));
         let other = [two[0], two[1], (7, "http://127.0.0.1:9")];
-        let text = refused(&other);
+        let text = join_error(&other);
         assert!(text.starts_with("error validating peerURLs {ClusterID:9 Members:["), "{text}");
         assert!(
             text.contains("no match found for existing member (7, [http://127.0.0.1:9])"),
             "{text}"
         );
-        assert!(refused(&[two[0], two[1], two[1]]).contains("same peer URLs"));
+        assert!(join_error(&[two[0], two[1], two[1]]).contains("same peer URLs"));
     }
 
     #[test]
     fn name_missing_from_the_initial_cluster_is_rejected() {
-        let refused = InitialCluster::for_new_cluster(&config("d")).expect_err("no d").to_string();
-        assert_eq!(refused, "couldn't find local name \"d\" in the initial cluster configuration");
+        let error = InitialCluster::for_new_cluster(&config("d"))
+            .expect_err("member d is not configured")
+            .to_string();
+        assert_eq!(error, "couldn't find local name \"d\" in the initial cluster configuration");
     }
 
     #[test]
     fn force_new_cluster_removes_all_other_members() {
         let disk = SimDisk::new();
         let with_others = Config { data_dir: "/data".into(), ..config("b") };
-        let booted = testing::start_as(&disk, with_others.clone()).expect("a first start");
-        assert_eq!(booted.state.cluster.read().members.len(), 3);
-        assert!(!booted.state.lifecycle.is_published(), "without the others there is no leader");
-        let own = booted.state.member_id;
-        drop(booted);
+        let parts =
+            testing::start_as(&disk, with_others.clone()).expect("the first start succeeds");
+        assert_eq!(parts.state.cluster.read().members.len(), 3);
+        assert!(!parts.state.lifecycle.is_published(), "without the others there is no leader");
+        let local_id = parts.state.member_id;
+        drop(parts);
         // `--force-new-cluster` makes this member the only one.
         let forced = Config { force_new_cluster: true, ..with_others };
-        let booted = testing::start_as(&disk, forced.clone()).expect("a forced start");
-        let member = Arc::clone(&booted.state);
+        let parts = testing::start_as(&disk, forced.clone()).expect("the forced start succeeds");
+        let member = Arc::clone(&parts.state);
         let members: Vec<u64> = member.cluster.read().members.keys().copied().collect();
-        assert_eq!((members, member.cluster.read().removed.len()), (vec![own], 2));
+        assert_eq!((members, member.cluster.read().removed.len()), (vec![local_id], 2));
         assert!(member.lifecycle.is_published() && member.raft.is_leader());
-        drop((booted, member));
-        let again = testing::start_as(&disk, forced).expect("it may be asked for again");
+        drop((parts, member));
+        let again = testing::start_as(&disk, forced).expect("a second forced start succeeds");
         assert_eq!(again.state.cluster.read().members.len(), 1);
     }
 }

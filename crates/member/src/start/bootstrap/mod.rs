@@ -2,8 +2,8 @@
 
 pub mod initial_cluster;
 pub mod open_storage;
-mod passed_versions;
 pub mod running_cluster;
+mod trim_log;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -115,14 +115,14 @@ impl Environment {
     }
 }
 
-/// Opens or creates the data and builds a member from it. `begins` is the cluster to use on a first start.
+/// Opens or creates the data and builds a member from it. `initial_cluster` is the cluster to use on a first start.
 ///
 /// # Errors
 /// A [`StartError`] if the member cannot start.
 pub fn boot<D: Disk>(
     config: Config,
-    begins: Option<&InitialCluster>,
-    process: Environment,
+    initial_cluster: Option<&InitialCluster>,
+    environment: Environment,
     disk: D,
     found: OpenedStorage,
     tokens: TokenProvider,
@@ -131,7 +131,7 @@ pub fn boot<D: Disk>(
         peer_client,
         links,
         network_threads,
-        unix_time: now,
+        unix_time,
         flow,
         budgets,
         seed,
@@ -139,7 +139,7 @@ pub fn boot<D: Disk>(
         tracer,
         join_secret,
         watches,
-    } = process;
+    } = environment;
     let paths = config.paths();
     let OpenedStorage { storage, boot: found, indexing } = found;
     let storage = Arc::new(storage);
@@ -155,7 +155,7 @@ pub fn boot<D: Disk>(
     // Read the WAL and the store concurrently, because neither depends on the other.
     let (log, opened) = std::thread::scope(|scope| {
         let opened = scope.spawn(|| read(leases, &storage, indexing));
-        let log = open_log(&config, begins, disk.clone(), &paths, &found);
+        let log = open_log(&config, initial_cluster, disk.clone(), &paths, &found);
         (log, opened.join().expect("a damaged file is an error, not a panic"))
     });
     // Report the WAL's error first, because it better explains what is wrong with the directory.
@@ -163,7 +163,7 @@ pub fn boot<D: Disk>(
     let LoadedStore {
         store,
         attachments,
-        pending_compaction: unswept,
+        pending_compaction,
         cluster,
         version,
         mut lessor,
@@ -209,20 +209,20 @@ pub fn boot<D: Disk>(
     let file_sizes = FileSizes::new(storage.sizes()?);
     let OpenLog { cluster_id, member_id, .. } = log;
     let boot = match seed {
-        Some(_) => now.as_nanos() as u64,
-        None => getrandom::u64().expect("the system has random numbers"),
+        Some(_) => unix_time.as_nanos() as u64,
+        None => getrandom::u64().expect("the OS random source is available"),
     };
     let ids = IdGenerator::new(member_id, boot);
     let pins = disk.pins().cloned().unwrap_or_default();
     let segments = log.wal.needed_segments();
     // The closure of `new_cyclic` cannot return an error.
-    let mut linked = Ok(());
+    let mut network_result = Ok(());
     let raft_log = Log::new(Writer::new(log.wal, log.start.hard_state), |checkpoint_log| {
         Arc::new_cyclic(|member| {
             let network = links
                 .open(&config, Caller { cluster_id, member_id }, member)
                 .unwrap_or_else(|error| {
-                    linked = Err(error);
+                    network_result = Err(error);
                     Box::new(NoNetwork)
                 });
             MemberState::new(Components {
@@ -251,7 +251,7 @@ pub fn boot<D: Disk>(
                     budgets,
                 )),
                 peers: Arc::new(PeerHandles::new(peer_client, network, PEER_HASHES_MAX, budgets)),
-                lifecycle: Arc::new(Lifecycle::begin(now)),
+                lifecycle: Arc::new(Lifecycle::begin(unix_time)),
                 repair: Arc::new(RepairState::new(saved, files.past_repairs(), join_secret)),
                 metrics: Arc::new(Metrics::new(member_id)),
                 audit,
@@ -260,7 +260,7 @@ pub fn boot<D: Disk>(
             })
         })
     });
-    linked?;
+    network_result?;
     let member = raft_log.state();
     member.raft.update_is_learner(&member.cluster.read());
     member.metrics.forced_start.set_former_voters(&former_voters);
@@ -288,7 +288,7 @@ pub fn boot<D: Disk>(
         persists_checkpoints: member.config.has(Gate::LeaseCheckpointPersist),
         max_learners: member.config.max_learners,
     };
-    let applier = Applier::new(store, state, options, unswept, first_rows);
+    let applier = Applier::new(store, state, options, pending_compaction, first_rows);
     let raft_thread = RaftThread::new(node, disk, raft_log, applier, found.applied);
     let flusher = Flusher::new(Arc::clone(&member), found.applied, Some(conf_state));
     Ok(MemberParts { state: member, raft_thread, flusher: Some(flusher), catch_up })
@@ -372,14 +372,14 @@ impl<D: Disk> OpenLog<D> {
         }
         let InitialState { hard_state, entries, .. } = &mut self.start;
         // A learner cannot lead, so it becomes a voter before the others are removed.
-        let learns = cluster.members.get(&id).is_some_and(|own| own.is_learner);
-        let context = match learns {
+        let is_learner = cluster.members.get(&id).is_some_and(|own| own.is_learner);
+        let context = match is_learner {
             true => conf_change::promotion_context(id),
             false => Member { id, peer_urls, ..Member::default() }.json(),
         };
         let voters = cluster.members.values().filter(|member| !member.is_learner);
         let voters = voters.map(|member| member.id).collect();
-        let members = cluster.members.into_keys().filter(|member| !learns || *member != id);
+        let members = cluster.members.into_keys().filter(|member| !is_learner || *member != id);
         let members: Vec<u64> = members.collect();
         let (forced, state) = force_new_cluster(id, &members, context, *hard_state);
         *hard_state = state;
@@ -398,29 +398,30 @@ impl<D: Disk> OpenLog<D> {
 
 fn open_log<D: Disk>(
     config: &Config,
-    begins: Option<&InitialCluster>,
+    initial_cluster: Option<&InitialCluster>,
     disk: D,
     paths: &Paths,
-    found: &OpenedState,
+    opened: &OpenedState,
 ) -> Result<OpenLog<D>, StartError> {
     if etched_wal::exists(&disk, &paths.wal)? {
-        return reopen_log(config, begins, disk, &paths.wal, found);
+        return reopen_log(config, initial_cluster, disk, &paths.wal, opened);
     }
-    if !found.created && found.applied != Applied::default() {
+    if !opened.created && opened.applied != Applied::default() {
         return Err(StartError::LogMissing { dir: paths.wal.clone() });
     }
-    let begins = begins.ok_or_else(|| StartError::LogMissing { dir: paths.wal.clone() })?;
-    bootstrap_log(config, begins, disk, &paths.wal)
+    let initial_cluster =
+        initial_cluster.ok_or_else(|| StartError::LogMissing { dir: paths.wal.clone() })?;
+    bootstrap_log(config, initial_cluster, disk, &paths.wal)
 }
 
 /// Creates the WAL on the first start. In a new cluster, the WAL begins with one entry per member.
 fn bootstrap_log<D: Disk>(
     config: &Config,
-    begins: &InitialCluster,
+    initial_cluster: &InitialCluster,
     disk: D,
     dir: &Path,
 ) -> Result<OpenLog<D>, StartError> {
-    let InitialCluster { member_id, cluster_id, .. } = *begins;
+    let InitialCluster { member_id, cluster_id, .. } = *initial_cluster;
     tracing::info!(
         name = config.name,
         "data-dir" = %config.data_dir.display(),
@@ -430,7 +431,7 @@ fn bootstrap_log<D: Disk>(
     );
     let metadata = Metadata { node_id: Some(member_id), cluster_id: Some(cluster_id) };
     let mut wal = Wal::create(disk, dir, &metadata.encode_to_vec(), &wal_options(config))?;
-    let (hard_state, entries) = save_first_entries(begins, &mut wal)?;
+    let (hard_state, entries) = save_first_entries(initial_cluster, &mut wal)?;
     let start = InitialState {
         hard_state,
         mark: EntryId::default(),
@@ -443,13 +444,13 @@ fn bootstrap_log<D: Disk>(
 
 /// Writes the entries that add the first members. There are none if this member joins a cluster.
 fn save_first_entries<D: Disk>(
-    begins: &InitialCluster,
+    initial_cluster: &InitialCluster,
     wal: &mut Wal<D>,
 ) -> Result<(HardState, Vec<Entry>), StartError> {
-    if begins.initial_members.is_empty() {
+    if initial_cluster.initial_members.is_empty() {
         return Ok(Default::default());
     }
-    let changes = begins.initial_members.iter().map(|member| ConfChange {
+    let changes = initial_cluster.initial_members.iter().map(|member| ConfChange {
         id: 0,
         kind: ConfChangeKind::AddNode,
         node_id: member.id,
@@ -471,24 +472,29 @@ fn save_first_entries<D: Disk>(
 /// mark is used to retain entries for lagging members, which would otherwise need a full snapshot.
 fn reopen_log<D: Disk>(
     config: &Config,
-    begins: Option<&InitialCluster>,
+    initial_cluster: Option<&InitialCluster>,
     disk: D,
     dir: &Path,
-    found: &OpenedState,
+    stored: &OpenedState,
 ) -> Result<OpenLog<D>, StartError> {
     let mut marks = etched_wal::valid_snapshots(&disk, dir)?;
     // The first entries of a restored log do not contain the snapshot's data, so a new member must receive a snapshot.
     if marks
         .iter()
-        .any(|mark| mark.term == FIRST_TERM && (1..=found.applied.index).contains(&mark.index))
+        .any(|mark| mark.term == FIRST_TERM && (1..=stored.applied.index).contains(&mark.index))
     {
         marks.retain(|mark| mark.index > 0);
     }
-    let alone = found.conf_state.as_ref().is_none_or(|of| of.voters.len() + of.learners.len() < 2);
-    let mark = mark_to_open_at(marks, found.applied.index, config.kept_entries(alone)).ok_or_else(
-        || StartError::StoreBehindLog { dir: dir.to_path_buf(), applied: found.applied.index },
-    )?;
-    let (mut wal, mut contents) = open_wal(config, disk, dir, &mark, found.applied)?;
+    let is_single_member = stored
+        .conf_state
+        .as_ref()
+        .is_none_or(|members| members.voters.len() + members.learners.len() < 2);
+    let mark = mark_to_open_at(marks, stored.applied.index, config.kept_entries(is_single_member))
+        .ok_or_else(|| StartError::StoreBehindLog {
+            dir: dir.to_path_buf(),
+            applied: stored.applied.index,
+        })?;
+    let (mut wal, mut contents) = open_wal(config, disk, dir, &mark, stored.applied)?;
     let metadata = Metadata::decode(contents.metadata.clone())
         .map_err(|error| StartError::BadMetadata { dir: dir.to_path_buf(), reason: error })?;
     let member_id = metadata.node_id.unwrap_or_default();
@@ -500,35 +506,36 @@ fn reopen_log<D: Disk>(
         "restarting local member"
     );
     // Without a hard state, this member cannot have sent a message to any peer yet.
-    let nothing_yet = contents.hard_state == HardState::default()
+    let is_blank = contents.hard_state == HardState::default()
         && mark.index == 0
-        && found.applied == Applied::default();
-    let begins = begins.filter(|begins| {
-        (begins.member_id, begins.cluster_id) == (member_id, cluster_id) && nothing_yet
+        && stored.applied == Applied::default();
+    let initial_cluster = initial_cluster.filter(|initial_cluster| {
+        (initial_cluster.member_id, initial_cluster.cluster_id) == (member_id, cluster_id)
+            && is_blank
     });
-    if let Some(begins) = begins {
+    if let Some(initial_cluster) = initial_cluster {
         // The first start was interrupted after creating the WAL, but before writing the first entries.
-        (contents.hard_state, contents.entries) = save_first_entries(begins, &mut wal)?;
+        (contents.hard_state, contents.entries) = save_first_entries(initial_cluster, &mut wal)?;
     }
     if let Some(implied) = implied_hard_state(contents.hard_state, &contents.entries) {
         wal.save(Some(&implied), &[], true)?;
         contents.hard_state = implied;
     }
-    passed_versions::trim_incompatible_entries(
+    trim_log::trim_incompatible_entries(
         &mut contents.entries,
         &mut contents.prev_entry,
-        found.applied.index,
+        stored.applied.index,
     );
     // If the store has no `ConfState`, the log has all membership changes.
-    let conf_state = found.conf_state.clone().unwrap_or_default();
+    let conf_state = stored.conf_state.clone().unwrap_or_default();
     let start = InitialState {
         hard_state: contents.hard_state,
         mark: contents.prev_entry,
         entries: contents.entries,
         conf_state,
-        applied: found.applied.index,
+        applied: stored.applied.index,
     };
-    Ok(OpenLog { wal, start, is_new: begins.is_some(), member_id, cluster_id })
+    Ok(OpenLog { wal, start, is_new: initial_cluster.is_some(), member_id, cluster_id })
 }
 
 /// Refuses to start a member that was removed from its cluster.
@@ -582,8 +589,8 @@ mod tests {
 
     #[test]
     fn file_size_is_known_before_the_first_commit() {
-        let booted = start_as(&SimDisk::new(), config()).expect("a fresh member");
-        assert!(booted.state.store.file_sizes.for_quota() > 0);
+        let parts = start_as(&SimDisk::new(), config()).expect("the member starts");
+        assert!(parts.state.store.file_sizes.for_quota() > 0);
     }
 
     /// This models two members whose ids share 16 bits, or one member whose clock was set back.
@@ -591,14 +598,20 @@ mod tests {
     fn simultaneous_starts_generate_distant_request_and_lease_ids() {
         let [first, second] = [SimDisk::new(), SimDisk::new()].map(|disk| {
             let open = |path: &Path, options| disk.open_store(path, options);
-            let process = Environment {
+            let environment = Environment {
                 unix_time: Duration::from_secs(1),
                 ..Environment::new(PeerClient::default(), 1)
             };
-            let begins = InitialCluster::for_restart(&config());
-            let parts =
-                open_member(&disk, &open, config(), &Default::default(), begins.as_ref(), process);
-            parts.expect("a member").state
+            let initial_cluster = InitialCluster::for_restart(&config());
+            let parts = open_member(
+                &disk,
+                &open,
+                config(),
+                &Default::default(),
+                initial_cluster.as_ref(),
+                environment,
+            );
+            parts.expect("the member starts").state
         });
         assert_eq!(first.member_id, second.member_id);
         assert!(first.raft.next_id().abs_diff(second.raft.next_id()) > 100_000);
@@ -619,22 +632,25 @@ mod tests {
         with_member(member(), async |_, _| ());
         disk.restart(Loss::Process);
         let dir = Path::new("/data/member/wal");
-        let marks = etched_wal::valid_snapshots(&disk, dir).expect("a log");
-        let newest = marks.last().expect("a clean end leaves one").clone();
+        let marks = etched_wal::valid_snapshots(&disk, dir).expect("the WAL is readable");
+        let newest = marks.last().expect("a clean shutdown leaves a snapshot record").clone();
         let options = etched_wal::Options::default();
-        let (mut wal, _) = Wal::open(disk.clone(), dir, &newest, &options).expect("a log");
+        let (mut wal, _) =
+            Wal::open(disk.clone(), dir, &newest, &options).expect("the WAL is readable");
         let orphan = SnapshotMark { index: newest.index + 20, ..newest };
-        wal.save_snapshot(&orphan).expect("a working disk");
+        wal.save_snapshot(&orphan).expect("the disk works");
         drop(wal);
         disk.restart(Loss::Process);
         with_member(member(), async |state, _| {
             for _ in 0..60 {
                 let value = vec![b'v'; 1000].into();
                 let put = pb::PutRequest { key: "k".into(), value, ..Default::default() };
-                propose(&state, RequestKind::Put, &put).await.expect("a working disk");
+                propose(&state, RequestKind::Put, &put).await.expect("the disk works");
             }
-            state.store.flush.commit_now().await.expect("the flusher writes all");
-            crate::store::flush::defragment::run(Arc::clone(&state)).await.expect("there is room");
+            state.store.flush.commit_now().await.expect("the flush completes");
+            crate::store::flush::defragment::run(Arc::clone(&state))
+                .await
+                .expect("the disk has space");
             disk.crash_after(0);
         });
         disk.restart(Loss::Unsynced);
@@ -646,23 +662,26 @@ mod tests {
     fn force_new_cluster_keeps_the_last_write_of_a_killed_single_member() {
         let disk = SimDisk::new();
         let unflushed = Config { commit_bytes: usize::MAX, ..config() };
-        with_member(start_as(&disk, unflushed).expect("an empty disk"), async |member, _| {
+        with_member(start_as(&disk, unflushed).expect("the member starts"), async |member, _| {
             for key in ["first", "last"] {
                 let put = pb::PutRequest { key: key.into(), ..Default::default() };
-                propose(&member, RequestKind::Put, &put).await.expect("a working disk");
+                propose(&member, RequestKind::Put, &put).await.expect("the disk works");
             }
             disk.crash_after(0);
         });
         disk.restart(Loss::Unsynced);
         let forced = Config { force_new_cluster: true, ..config() };
-        assert_eq!(start_as(&disk, forced).expect("a member").state.reader.current_revision(), 3);
+        assert_eq!(
+            start_as(&disk, forced).expect("the member starts").state.reader.current_revision(),
+            3
+        );
     }
 
     #[test]
     fn force_new_cluster_is_rejected_repeatedly_on_a_removed_member() {
         let disk = SimDisk::new();
         let dir = Path::new("/data/member/wal");
-        disk.create_dir(Path::new("/data/member/snap")).expect("a working disk");
+        disk.create_dir(Path::new("/data/member/snap")).expect("the disk works");
         let metadata = Metadata { node_id: Some(1), cluster_id: Some(2) }.encode_to_vec();
         let wal = Wal::create(disk.clone(), dir, &metadata, &etched_wal::Options::default());
         let member = |id| Member { id, ..Member::default() }.json();
@@ -671,15 +690,15 @@ mod tests {
             (ConfChangeKind::AddNode, 9, member(9)),
             (ConfChangeKind::RemoveNode, 1, Bytes::new()),
         ];
-        let mut wal = wal.expect("a fresh log");
+        let mut wal = wal.expect("the WAL is created");
         let hard_state = HardState { term: 1, vote: 9, commit: 3 };
-        wal.save(Some(&hard_state), &entries(changes), true).expect("a working disk");
-        wal.close().expect("a working disk");
+        wal.save(Some(&hard_state), &entries(changes), true).expect("the disk works");
+        wal.close().expect("the disk works");
         for _ in 0..2 {
             let forced = Config { force_new_cluster: true, ..config() };
-            let refused = start_as(&disk, forced).err().expect("it has left");
-            assert!(refused.contains("permanently removed"), "{refused}");
-            assert!(refused.contains("etchedutl recover"), "{refused}");
+            let error = start_as(&disk, forced).err().expect("the member was removed");
+            assert!(error.contains("permanently removed"), "{error}");
+            assert!(error.contains("etchedutl recover"), "{error}");
         }
     }
 
@@ -687,7 +706,7 @@ mod tests {
     fn start_with_a_stale_commit_index_applies_all_but_the_last_conf_change() {
         let disk = SimDisk::new();
         let dir = Path::new("/data/member/wal");
-        disk.create_dir(Path::new("/data/member/snap")).expect("a working disk");
+        disk.create_dir(Path::new("/data/member/snap")).expect("the disk works");
         let metadata = Metadata { node_id: Some(1), cluster_id: Some(2) }.encode_to_vec();
         let wal = Wal::create(disk.clone(), dir, &metadata, &etched_wal::Options::default());
         let added = [1, 2, 3, 4, 5].map(|id| {
@@ -695,15 +714,12 @@ mod tests {
             let change = ConfChange { id, kind: ConfChangeKind::AddNode, node_id: id, context };
             Entry { term: 1, index: id, kind: EntryKind::ConfChange, data: change.encode() }
         });
-        let mut wal = wal.expect("a fresh log");
+        let mut wal = wal.expect("the WAL is created");
         let hard_state = HardState { term: 1, vote: 2, commit: 3 };
-        wal.save(Some(&hard_state), &added, true).expect("a working disk");
-        wal.close().expect("a working disk");
-        let booted = start_as(&disk, config()).expect("a member");
-        assert_eq!(
-            booted.state.cluster.read().members.keys().collect::<Vec<_>>(),
-            [&1, &2, &3, &4]
-        );
+        wal.save(Some(&hard_state), &added, true).expect("the disk works");
+        wal.close().expect("the disk works");
+        let parts = start_as(&disk, config()).expect("the member starts");
+        assert_eq!(parts.state.cluster.read().members.keys().collect::<Vec<_>>(), [&1, &2, &3, &4]);
     }
 
     /// Entries of term 1 that change members.
@@ -719,7 +735,7 @@ mod tests {
     fn force_new_cluster_promotes_a_learner_to_voter() {
         let disk = SimDisk::new();
         let dir = Path::new("/data/member/wal");
-        disk.create_dir(Path::new("/data/member/snap")).expect("a working disk");
+        disk.create_dir(Path::new("/data/member/snap")).expect("the disk works");
         let metadata = Metadata { node_id: Some(1), cluster_id: Some(2) }.encode_to_vec();
         let wal = Wal::create(disk.clone(), dir, &metadata, &etched_wal::Options::default());
         let member = |id, is_learner| Member { id, is_learner, ..Member::default() }.json();
@@ -727,18 +743,18 @@ mod tests {
             (ConfChangeKind::AddNode, 9, member(9, false)),
             (ConfChangeKind::AddLearnerNode, 1, member(1, true)),
         ];
-        let mut wal = wal.expect("a fresh log");
+        let mut wal = wal.expect("the WAL is created");
         let hard_state = HardState { term: 1, vote: 9, commit: 2 };
-        wal.save(Some(&hard_state), &entries(added), true).expect("a working disk");
-        wal.close().expect("a working disk");
+        wal.save(Some(&hard_state), &entries(added), true).expect("the disk works");
+        wal.close().expect("the disk works");
         let forced = Config { force_new_cluster: true, ..config() };
-        for (config, what) in [(forced, "forced"), (config(), "the start after it")] {
-            let booted = start_as(&disk, config).expect("a member");
-            let cluster = booted.state.cluster.read().clone();
-            assert_eq!(cluster.members.keys().collect::<Vec<_>>(), [&1], "{what}");
-            assert!(!cluster.members[&1].is_learner, "{what}");
-            assert!(cluster.removed.contains(&9), "{what}");
-            assert!(booted.state.raft.is_leader(), "{what}");
+        for (config, case) in [(forced, "forced"), (config(), "the start after it")] {
+            let parts = start_as(&disk, config).expect("the member starts");
+            let cluster = parts.state.cluster.read().clone();
+            assert_eq!(cluster.members.keys().collect::<Vec<_>>(), [&1], "{case}");
+            assert!(!cluster.members[&1].is_learner, "{case}");
+            assert!(cluster.removed.contains(&9), "{case}");
+            assert!(parts.state.raft.is_leader(), "{case}");
         }
     }
 }

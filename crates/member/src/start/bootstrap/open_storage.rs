@@ -60,10 +60,10 @@ pub fn open_storage<D: Disk>(
     let (etcd_database, converted) =
         takeover::take_over(disk, &paths, config.max_learners, open)?.unzip();
     let names = disk.list(directory).map_err(io_error("open"))?;
-    let is_there = names.iter().any(|name| paths.store.ends_with(name));
+    let store_exists = names.iter().any(|name| paths.store.ends_with(name));
     // A snapshot mark above 0 means that a store existed, and that the log may no longer contain all its data. In that
     // case a missing store is an error. The check reads the whole log, so it runs only if the store is missing.
-    let create = !is_there
+    let create = !store_exists
         && (!etched_wal::exists(disk, &paths.wal)? || {
             let marks = etched_wal::valid_snapshots(disk, &paths.wal)?;
             !marks.is_empty() && marks.iter().all(|mark| mark.index == 0)

@@ -35,11 +35,11 @@ pub async fn refuse_running_cluster(
 ) -> Result<(), StartError> {
     let initial = InitialCluster::for_new_cluster(config)?;
     // Connecting, TLS and the request take up to four round trips.
-    let wait = Duration::from_secs(1) + 2 * config.election_timeout;
+    let timeout = Duration::from_secs(1) + 2 * config.election_timeout;
     let mut responses = JoinSet::new();
     for url in remote_peer_urls(config) {
         let peer_client = peer_client.clone();
-        responses.spawn(async move { fetch_cluster(&peer_client, &[url], wait, false).await });
+        responses.spawn(async move { fetch_cluster(&peer_client, &[url], timeout, false).await });
     }
     while let Some(response) = responses.join_next().await {
         if let Ok(Ok(existing)) = response {
@@ -52,20 +52,24 @@ pub async fn refuse_running_cluster(
 
 /// Refuses to start a member that has no data although its peers know that it has served clients. Such a member has
 /// forgotten its votes.
-fn refuse_bootstrapped(config: &Config, own: u64, existing: &[Member]) -> Result<(), StartError> {
-    let known = existing.iter().find(|member| member.id == own);
-    if known.is_some_and(|member| !member.client_urls.is_empty()) {
+fn refuse_bootstrapped(
+    config: &Config,
+    member_id: u64,
+    existing: &[Member],
+) -> Result<(), StartError> {
+    let listed = existing.iter().find(|member| member.id == member_id);
+    if listed.is_some_and(|member| !member.client_urls.is_empty()) {
         let hint = if config.discovery.is_some() {
             "When you do, use --initial-cluster instead of the discovery flags"
         } else {
             "With --feature-gates=AutoJoin=true on all members, the replacement is automatic"
         };
         let text = format!(
-            "member {own:x} has already been bootstrapped: the cluster knows this member, but its data is missing. \
-             Either restore the data (check --data-dir, --wal-dir and the mounts), or replace the member: remove it \
-             (ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member remove {own:x}), add it again (ETCDCTL_ENDPOINTS=MEMBER_URL \
-             etcdctl member add NAME --peer-urls PEER_URL), move its data directory away, and start it with \
-             --initial-cluster-state=existing. {hint}"
+            "member {member_id:x} has already been bootstrapped: the cluster knows this member, but its data is \
+             missing. Either restore the data (check --data-dir, --wal-dir and the mounts), or replace the member: \
+             remove it (ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member remove {member_id:x}), add it again \
+             (ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member add NAME --peer-urls PEER_URL), move its data directory \
+             away, and start it with --initial-cluster-state=existing. {hint}"
         );
         return Err(StartError::Bootstrap(text));
     }
@@ -86,8 +90,9 @@ fn refuse_second_cluster(
     let has_served = |member: &Member| !member.client_urls.is_empty();
     let is_replaced = |new: &Member| {
         let old = |url| existing.members.iter().find(|old| old.peer_urls.contains(url));
-        let fits = |old: &Member| old.id != new.id && (new.name != config.name || has_served(old));
-        new.peer_urls.iter().all(|url| old(url).is_some_and(fits))
+        let is_predecessor =
+            |old: &Member| old.id != new.id && (new.name != config.name || has_served(old));
+        new.peer_urls.iter().all(|url| old(url).is_some_and(is_predecessor))
     };
     let serves = existing.members.iter().any(has_served);
     if existing.cluster_id == initial.cluster_id
@@ -107,16 +112,18 @@ fn refuse_second_cluster(
 /// # Errors
 /// [`StartError::Bootstrap`] with etcd's text.
 pub async fn join(config: &Config, peer_client: &PeerClient) -> Result<InitialCluster, StartError> {
-    let refused = |text: String| StartError::Bootstrap(text);
+    let bootstrap_error = |text: String| StartError::Bootstrap(text);
     let existing = fetch_cluster(peer_client, &remote_peer_urls(config), MEMBERS_TIMEOUT, true)
         .await
-        .map_err(|reason| refused(format!("cannot fetch cluster info from peer urls: {reason}")))?;
+        .map_err(|reason| {
+            bootstrap_error(format!("cannot fetch cluster info from peer urls: {reason}"))
+        })?;
     let initial = InitialCluster::for_existing_cluster(config, existing)?;
     if !is_compatible(config, peer_client, &initial)
         .await
-        .map_err(|error| refused(error.to_string()))?
+        .map_err(|error| bootstrap_error(error.to_string()))?
     {
-        return Err(refused("incompatible with current running cluster".to_owned()));
+        return Err(bootstrap_error("incompatible with current running cluster".to_owned()));
     }
     refuse_bootstrapped(config, initial.member_id, &initial.remotes)?;
     Ok(initial)
@@ -126,22 +133,22 @@ pub async fn join(config: &Config, peer_client: &PeerClient) -> Result<InitialCl
 async fn fetch_cluster(
     peer_client: &PeerClient,
     urls: &[String],
-    wait: Duration,
+    timeout: Duration,
     log_errors: bool,
 ) -> Result<ExistingCluster, &'static str> {
     let mut failure = "could not retrieve cluster information from the given URLs";
     for url in urls {
-        let response = peer_client.request(url, PeerRequest::get("/members"), wait).await;
-        let joined = response
+        let response = peer_client.request(url, PeerRequest::get("/members"), timeout).await;
+        let cluster = response
             .map_err(FetchMembersError::Request)
             .and_then(|peer_response| read_members(&peer_response));
-        match joined {
+        match cluster {
             // This peer runs etcd or an older etched, and has joined but has not received the log yet. The cluster may
             // need the local member's vote to elect a leader that can send it.
-            Ok(joined) if joined.members.is_empty() => {
+            Ok(cluster) if cluster.members.is_empty() => {
                 failure = "failed to get raft cluster member(s) from the given URLs";
             }
-            Ok(joined) => return Ok(joined),
+            Ok(cluster) => return Ok(cluster),
             Err(error) if log_errors => {
                 let address = format!("{url}/members");
                 tracing::warn!(address, %error, "failed to get cluster response");
@@ -181,29 +188,30 @@ async fn is_compatible(
 ) -> Result<bool, UnsafeRelease> {
     // The peer API exposes neither users nor alarms, so only the local settings are known.
     let has_users = config.root_password.is_some();
-    let own = ClusterConditions { has_users, has_alarm: false, max_learners: config.max_learners };
-    let wait = config.request_timeout();
+    let conditions =
+        ClusterConditions { has_users, has_alarm: false, max_learners: config.max_learners };
+    let timeout = config.request_timeout();
     let others = || initial.remotes.iter().filter(|member| member.id != initial.member_id);
     let client =
         |member: &Member| peer_client.for_unverified_recipient(initial.cluster_id, member.id, None);
-    let mut found = Vec::new();
+    let mut peer_versions = Vec::new();
     for member in others() {
-        if let Some(versions) = fetch_versions(&client(member), member, wait).await {
-            older_releases::check(&member.name, &versions.server, own)?;
-            found.push(versions);
+        if let Some(versions) = fetch_versions(&client(member), member, timeout).await {
+            older_releases::check(&member.name, &versions.server, conditions)?;
+            peer_versions.push(versions);
         }
     }
     let mut downgrade = false;
     for member in others() {
-        if let Some(enabled) = downgrade_enabled(&client(member), member, wait).await {
+        if let Some(enabled) = downgrade_enabled(&client(member), member, timeout).await {
             downgrade = enabled;
             break;
         }
     }
     let allowed = version::joinable_versions(downgrade);
-    let clusters: Vec<Version> =
-        found.iter().filter_map(|versions| Version::parse(&versions.cluster)).collect();
-    if let Some(version) = clusters.iter().find(|version| !allowed.contains(version)) {
+    let cluster_versions: Vec<Version> =
+        peer_versions.iter().filter_map(|versions| Version::parse(&versions.cluster)).collect();
+    if let Some(version) = cluster_versions.iter().find(|version| !allowed.contains(version)) {
         tracing::warn!(
             "remote-member-cluster-version" = %version,
             "minimum-cluster-version-supported" = %allowed.start(),
@@ -212,5 +220,5 @@ async fn is_compatible(
         );
         return Ok(false);
     }
-    Ok(!clusters.is_empty())
+    Ok(!cluster_versions.is_empty())
 }

@@ -14,32 +14,35 @@ use futures_util::future::join_all;
 use crate::state::clock;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
-use probe::Voter;
+use probe::VoterState;
 
 /// The visibility changes only after the probes have given the same result for this many election timeouts. Neither an
 /// election among the peers nor a normal join takes that long.
-const PATIENCE_ELECTIONS: u32 = 5;
+const GRACE_ELECTION_TIMEOUTS: u32 = 5;
 
 /// The state of the rest of the cluster, according to one round of probes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Others {
+enum OtherVoters {
     /// Either a peer reports a leader, or a quorum consists of running peers that do not report whether they have a
     /// leader.
-    Work,
+    Working,
     /// A quorum of the peers is running, but has no leader.
-    LackLeader,
+    WithoutLeader,
     TooFew,
 }
 
-impl Others {
+impl OtherVoters {
     /// Evaluates the probe results. The count `voters` includes this member, unless it is a learner.
-    fn judge(others: &[Voter], voters: usize) -> Self {
-        let is_quorum =
-            |counts: fn(&&Voter) -> bool| others.iter().filter(counts).count() > voters / 2;
-        if others.contains(&Voter::HasLeader) || is_quorum(|it| **it == Voter::Runs) {
-            Self::Work
-        } else if is_quorum(|it| **it != Voter::Absent) {
-            Self::LackLeader
+    fn from_states(others: &[VoterState], voters: usize) -> Self {
+        let is_quorum = |predicate: fn(&&VoterState) -> bool| {
+            others.iter().filter(predicate).count() > voters / 2
+        };
+        if others.contains(&VoterState::HasLeader)
+            || is_quorum(|voter| **voter == VoterState::Running)
+        {
+            Self::Working
+        } else if is_quorum(|voter| **voter != VoterState::Absent) {
+            Self::WithoutLeader
         } else {
             Self::TooFew
         }
@@ -57,14 +60,14 @@ struct Decision {
 
 impl Decision {
     /// Returns whether the visibility has changed.
-    fn update(&mut self, others: Others, now: Instant, patience: Duration) -> bool {
+    fn update(&mut self, others: OtherVoters, now: Instant, grace_period: Duration) -> bool {
         let is_first = !std::mem::replace(&mut self.has_probed, true);
-        if self.is_visible == (others != Others::Work) {
+        if self.is_visible == (others != OtherVoters::Working) {
             self.contradicted_since = None;
             return false;
         }
         let since = *self.contradicted_since.get_or_insert(now);
-        let changes = now - since >= patience || is_first && others == Others::TooFew;
+        let changes = now - since >= grace_period || is_first && others == OtherVoters::TooFew;
         if changes {
             self.is_visible = !self.is_visible;
             self.contradicted_since = None;
@@ -78,11 +81,11 @@ pub async fn run(member: &MemberState) {
     tokio::select! {
         biased;
         () = member.lifecycle.published() => {}
-        () = follow_others(member) => member.lifecycle.published().await,
+        () = update_visibility(member) => member.lifecycle.published().await,
     }
 }
 
-async fn follow_others(member: &MemberState) {
+async fn update_visibility(member: &MemberState) {
     if !member.config.has(Gate::HideUnjoinedMember) {
         return set_visible(member, true);
     }
@@ -91,25 +94,25 @@ async fn follow_others(member: &MemberState) {
     loop {
         let others = survey(member).await;
         let is_first = !decision.has_probed;
-        if decision.update(others, clock::now(), PATIENCE_ELECTIONS * interval) || is_first {
+        if decision.update(others, clock::now(), GRACE_ELECTION_TIMEOUTS * interval) || is_first {
             set_visible(member, decision.is_visible);
         }
         tokio::time::sleep(interval).await;
     }
 }
 
-async fn survey(state: &MemberState) -> Others {
-    if state.lifecycle.hears_leader() {
-        return Others::Work;
+async fn survey(state: &MemberState) -> OtherVoters {
+    if state.lifecycle.has_leader_contact() {
+        return OtherVoters::Working;
     }
     let members = state.cluster.members();
     let voters = || members.iter().filter(|member| !member.is_learner);
     let others = voters().filter(|voter| voter.id != state.member_id);
-    let answers = join_all(others.map(|voter| {
+    let states = join_all(others.map(|voter| {
         probe::ask(&state.config, &state.identity, &state.peers.client, voter, &members)
     }))
     .await;
-    Others::judge(&answers, voters().count())
+    OtherVoters::from_states(&states, voters().count())
 }
 
 fn set_visible(member: &MemberState, is_visible: bool) {
@@ -127,34 +130,39 @@ fn set_visible(member: &MemberState, is_visible: bool) {
 
 #[cfg(test)]
 mod tests {
-    use super::Others::{LackLeader, TooFew, Work};
-    use super::Voter::{Absent, HasLeader, Leaderless, Runs};
+    use super::OtherVoters::{TooFew, WithoutLeader, Working};
+    use super::VoterState::{Absent, HasLeader, Leaderless, Running};
     use super::*;
 
     #[test]
     fn peers_count_as_working_with_a_leader_or_a_running_quorum() {
-        let rows: [(&str, &[Voter], usize, Others); 13] = [
-            ("healthy peers", &[HasLeader, HasLeader], 3, Work),
-            ("only one healthy peer is reachable", &[HasLeader, Absent, Absent, Absent], 5, Work),
-            ("peers that refuse the certificate, or run etcd", &[Runs, Runs], 3, Work),
+        let rows: [(&str, &[VoterState], usize, OtherVoters); 13] = [
+            ("healthy peers", &[HasLeader, HasLeader], 3, Working),
+            (
+                "only one healthy peer is reachable",
+                &[HasLeader, Absent, Absent, Absent],
+                5,
+                Working,
+            ),
+            ("peers that refuse the certificate, or run etcd", &[Running, Running], 3, Working),
             ("a lone survivor", &[Absent, Absent], 3, TooFew),
             ("one is dead, and the link to the other is blocked", &[Absent, Leaderless], 3, TooFew),
-            ("one is dead, and the other refuses the certificate", &[Absent, Runs], 3, TooFew),
-            ("no member can talk to another", &[Leaderless, Leaderless], 3, LackLeader),
-            ("one of two has no leader", &[Runs, Leaderless], 3, LackLeader),
-            ("two survivors of five", &[Runs, Absent, Absent, Absent], 5, TooFew),
-            ("three others of five", &[Runs, Runs, Runs, Leaderless], 5, Work),
-            ("the other one of two voters", &[Runs], 2, TooFew),
-            ("a learner whose only voter runs", &[Runs], 1, Work),
+            ("one is dead, and the other refuses the certificate", &[Absent, Running], 3, TooFew),
+            ("no member can talk to another", &[Leaderless, Leaderless], 3, WithoutLeader),
+            ("one of two has no leader", &[Running, Leaderless], 3, WithoutLeader),
+            ("two survivors of five", &[Running, Absent, Absent, Absent], 5, TooFew),
+            ("three others of five", &[Running, Running, Running, Leaderless], 5, Working),
+            ("the other one of two voters", &[Running], 2, TooFew),
+            ("a learner whose only voter runs", &[Running], 1, Working),
             ("a learner whose only voter is dead", &[Absent], 1, TooFew),
         ];
         for (name, others, voters, expected) in rows {
-            assert_eq!(Others::judge(others, voters), expected, "{name}");
+            assert_eq!(OtherVoters::from_states(others, voters), expected, "{name}");
         }
     }
 
     /// The visibility after each round, with one round a second: `v` is visible, and `.` hidden.
-    fn timeline(rounds: &[&[Others]]) -> String {
+    fn timeline(rounds: &[&[OtherVoters]]) -> String {
         let mut decision = Decision::default();
         let start = clock::now();
         let states = (0..).zip(rounds.concat()).map(|(second, others)| {
@@ -166,22 +174,28 @@ mod tests {
 
     #[test]
     fn lone_survivor_is_visible_at_once_and_while_joining() {
-        assert_eq!(timeline(&[&[TooFew, LackLeader], &[Work; 5], &[TooFew, Work]]), "vvvvvvvvv");
+        assert_eq!(
+            timeline(&[&[TooFew, WithoutLeader], &[Working; 5], &[TooFew, Working]]),
+            "vvvvvvvvv"
+        );
     }
 
     #[test]
     fn member_hides_again_if_peers_work_and_it_still_cannot_join() {
-        assert_eq!(timeline(&[&[TooFew], &[Work; 7]]), "vvvvvv..");
+        assert_eq!(timeline(&[&[TooFew], &[Working; 7]]), "vvvvvv..");
     }
 
     #[test]
     fn brief_peer_election_or_failed_probe_keeps_the_member_hidden() {
-        assert_eq!(timeline(&[&[LackLeader; 3], &[Work, TooFew, Work, LackLeader]]), ".......");
+        assert_eq!(
+            timeline(&[&[WithoutLeader; 3], &[Working, TooFew, Working, WithoutLeader]]),
+            "......."
+        );
     }
 
     #[test]
     fn member_becomes_visible_if_peers_stop_working() {
-        assert_eq!(timeline(&[&[Work], &[TooFew; 7]]), "......vv");
-        assert_eq!(timeline(&[&[LackLeader; 7]]), ".....vv");
+        assert_eq!(timeline(&[&[Working], &[TooFew; 7]]), "......vv");
+        assert_eq!(timeline(&[&[WithoutLeader; 7]]), ".....vv");
     }
 }

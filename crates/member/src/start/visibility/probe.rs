@@ -28,11 +28,11 @@ use crate::state::identity::Identity;
 
 /// The probed state of a voter. If several URLs respond, the greatest value wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Voter {
+pub(super) enum VoterState {
     /// The voter does not respond, or is in standby.
     Absent,
     /// The voter is running but does not report whether it has a leader: it runs etcd, or the TLS handshake fails.
-    Runs,
+    Running,
     Leaderless,
     HasLeader,
 }
@@ -44,7 +44,7 @@ pub(super) async fn ask(
     client: &PeerClient,
     voter: &Member,
     members: &[Member],
-) -> Voter {
+) -> VoterState {
     let prober = Prober {
         client,
         own: identity.as_caller(),
@@ -54,7 +54,7 @@ pub(super) async fn ask(
         timeout: config.election_timeout + Duration::from_secs(1),
     };
     let at_peer_urls = best(voter.peer_urls.iter().map(|url| prober.ask_peer_url(url))).await;
-    if at_peer_urls > Voter::Runs {
+    if at_peer_urls > VoterState::Running {
         return at_peer_urls;
     }
     let (exclusive, uncertain) = client_urls(voter, members);
@@ -65,8 +65,8 @@ pub(super) async fn ask(
     at_peer_urls.max(at_exclusive).max(at_uncertain)
 }
 
-async fn best(answers: impl Iterator<Item = impl Future<Output = Voter>>) -> Voter {
-    join_all(answers).await.into_iter().max().unwrap_or(Voter::Absent)
+async fn best(probes: impl Iterator<Item = impl Future<Output = VoterState>>) -> VoterState {
+    join_all(probes).await.into_iter().max().unwrap_or(VoterState::Absent)
 }
 
 /// Returns the client URLs that only `voter` advertises, and the URLs that may lead to any member or to none. The
@@ -99,8 +99,9 @@ struct Prober<'c> {
 }
 
 impl Prober<'_> {
-    async fn ask_peer_url(&self, url: &str) -> Voter {
-        let body = serde_json::to_vec(&StatusRequest::default()).expect("it has only plain fields");
+    async fn ask_peer_url(&self, url: &str) -> VoterState {
+        let body =
+            serde_json::to_vec(&StatusRequest::default()).expect("StatusRequest always serializes");
         match self.client.request(url, PeerRequest::post(STATUS, body), self.timeout).await {
             Ok(response) if response.status == StatusCode::NOT_FOUND => self.ask_etcd(url).await,
             Ok(response) => read_status(&response.body, self.own, self.voter),
@@ -108,88 +109,93 @@ impl Prober<'_> {
         }
     }
 
-    async fn ask_etcd(&self, url: &str) -> Voter {
+    async fn ask_etcd(&self, url: &str) -> VoterState {
         let own_cluster = format!("{:x}", self.own.cluster_id);
         let is_own = |response: PeerResponse| {
             response.headers.get(CLUSTER_ID).is_some_and(|id| *id == own_cluster)
         };
         let response = self.client.request(url, PeerRequest::get("/members"), self.timeout).await;
-        if response.is_ok_and(is_own) { Voter::Runs } else { Voter::Absent }
+        if response.is_ok_and(is_own) { VoterState::Running } else { VoterState::Absent }
     }
 
     /// Probes a client URL through `/metrics`, which needs no authentication and identifies the member in both etcd and
     /// etched. With `--listen-client-http-urls`, the URL serves only gRPC.
-    async fn ask_client_url(&self, url: &str) -> Voter {
+    async fn ask_client_url(&self, url: &str) -> VoterState {
         let voter = match self.client.request(url, PeerRequest::get("/metrics"), self.timeout).await
         {
             Ok(response) => read_metrics(&response.body, self.voter),
-            Err(Error::Timeout(_)) => return Voter::Absent,
+            Err(Error::Timeout(_)) => return VoterState::Absent,
             Err(Error::Io(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                return Voter::Absent;
+                return VoterState::Absent;
             }
             Err(error) => read_error(&error),
         };
-        if voter > Voter::Runs { voter } else { voter.max(self.ask_grpc(url).await) }
+        if voter > VoterState::Running { voter } else { voter.max(self.ask_grpc(url).await) }
     }
 
     /// Sends an empty transaction that requires a leader. Unlike Status, it needs no user.
-    async fn ask_grpc(&self, url: &str) -> Voter {
+    async fn ask_grpc(&self, url: &str) -> VoterState {
         let mut request = PeerRequest::empty_grpc("/etcdserverpb.KV/Txn");
         request.headers.insert("hasleader", HeaderValue::from_static("true"));
         match self.client.request(url, request, self.timeout).await {
             Ok(response) if is_from_other_voter(&response.body, self.own, self.members) => {
-                Voter::HasLeader
+                VoterState::HasLeader
             }
-            _ => Voter::Absent,
+            _ => VoterState::Absent,
         }
     }
 }
 
 /// Whether `body` is the response of another voter of this cluster to a transaction.
 fn is_from_other_voter(body: &[u8], own: Caller, members: &[Member]) -> bool {
-    let response = body.get(GRPC_PREFIX_BYTES..).and_then(|it| pb::TxnResponse::decode(it).ok());
+    let response =
+        body.get(GRPC_PREFIX_BYTES..).and_then(|message| pb::TxnResponse::decode(message).ok());
     response.and_then(|response| response.header).is_some_and(|header| {
         header.cluster_id == own.cluster_id
             && header.member_id != own.member_id
-            && members.iter().any(|it| it.id == header.member_id && !it.is_learner)
+            && members.iter().any(|member| member.id == header.member_id && !member.is_learner)
     })
 }
 
-fn read_status(body: &[u8], own: Caller, voter: u64) -> Voter {
-    let Ok(Status::Running(view)) = serde_json::from_slice(body) else { return Voter::Absent };
+fn read_status(body: &[u8], own: Caller, voter: u64) -> VoterState {
+    let Ok(Status::Running(view)) = serde_json::from_slice(body) else { return VoterState::Absent };
     // Another member may have replaced the voter at this URL. Its report of a leader counts only if it is a voter,
     // because a learner never forgets its leader.
-    let votes = view.members.iter().any(|it| it.id == view.member_id && !it.is_learner);
+    let is_voter =
+        view.members.iter().any(|member| member.id == view.member_id && !member.is_learner);
     if view.cluster_id != own.cluster_id || view.member_id == own.member_id {
-        Voter::Absent
-    } else if view.has_leader && votes {
-        Voter::HasLeader
+        VoterState::Absent
+    } else if view.has_leader && is_voter {
+        VoterState::HasLeader
     } else if view.member_id == voter {
-        Voter::Leaderless
+        VoterState::Leaderless
     } else {
-        Voter::Absent
+        VoterState::Absent
     }
 }
 
-fn read_metrics(body: &[u8], voter: u64) -> Voter {
-    let has = |sample: &str| body.split(|byte| *byte == b'\n').any(|it| it == sample.as_bytes());
-    if !has(&format!("etcd_server_id{{server_id=\"{voter:x}\"}} 1")) {
-        Voter::Absent
-    } else if has("etcd_server_has_leader 1") {
-        Voter::HasLeader
+fn read_metrics(body: &[u8], voter: u64) -> VoterState {
+    let has_sample =
+        |sample: &str| body.split(|byte| *byte == b'\n').any(|line| line == sample.as_bytes());
+    if !has_sample(&format!("etcd_server_id{{server_id=\"{voter:x}\"}} 1")) {
+        VoterState::Absent
+    } else if has_sample("etcd_server_has_leader 1") {
+        VoterState::HasLeader
     } else {
-        Voter::Leaderless
+        VoterState::Leaderless
     }
 }
 
 /// An unacceptable certificate or a TLS alert proves that the server is running. rustls reports both as invalid data.
-fn read_error(error: &Error) -> Voter {
+fn read_error(error: &Error) -> VoterState {
     let first: &dyn std::error::Error = error;
     let mut causes = std::iter::successors(Some(first), |cause| cause.source());
     let is_tls = causes.any(|cause| {
-        cause.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == io::ErrorKind::InvalidData)
+        cause
+            .downcast_ref::<io::Error>()
+            .is_some_and(|io_error| io_error.kind() == io::ErrorKind::InvalidData)
     });
-    if is_tls { Voter::Runs } else { Voter::Absent }
+    if is_tls { VoterState::Running } else { VoterState::Absent }
 }
 
 #[cfg(test)]
@@ -201,7 +207,7 @@ mod tests {
     const LEARNER: u64 = 4;
 
     /// Returns the probe result if the given running member responds at the peer URL of voter 2.
-    fn answer(cluster_id: u64, member_id: u64, has_leader: bool) -> Voter {
+    fn state_from_status(cluster_id: u64, member_id: u64, has_leader: bool) -> VoterState {
         let member = |id| Member { id, is_learner: id == LEARNER, ..Member::default() };
         let members = (1..=LEARNER).map(member).collect();
         let view = ClusterView { cluster_id, member_id, members, has_leader, ..Default::default() };
@@ -210,16 +216,20 @@ mod tests {
 
     #[test]
     fn peer_url_status_counts_only_from_another_voter_of_the_cluster() {
-        assert_eq!(answer(7, 2, true), Voter::HasLeader);
-        assert_eq!(answer(7, 2, false), Voter::Leaderless);
-        assert_eq!(answer(7, 3, true), Voter::HasLeader, "its successor");
-        assert_eq!(answer(7, 3, false), Voter::Absent, "it would count twice");
-        assert_eq!(answer(8, 2, true), Voter::Absent, "another cluster");
-        assert_eq!(answer(7, OWN.member_id, true), Voter::Absent, "this member");
-        assert_eq!(answer(7, LEARNER, true), Voter::Absent, "a learner");
+        assert_eq!(state_from_status(7, 2, true), VoterState::HasLeader);
+        assert_eq!(state_from_status(7, 2, false), VoterState::Leaderless);
+        assert_eq!(state_from_status(7, 3, true), VoterState::HasLeader, "the voter's replacement");
+        assert_eq!(
+            state_from_status(7, 3, false),
+            VoterState::Absent,
+            "another voter must not count twice"
+        );
+        assert_eq!(state_from_status(8, 2, true), VoterState::Absent, "another cluster");
+        assert_eq!(state_from_status(7, OWN.member_id, true), VoterState::Absent, "this member");
+        assert_eq!(state_from_status(7, LEARNER, true), VoterState::Absent, "a learner");
         let standby = serde_json::to_vec(&Status::Standby(Standby::default())).unwrap();
-        assert_eq!(read_status(&standby, OWN, 2), Voter::Absent);
-        assert_eq!(read_status(b"no healthy upstream", OWN, 2), Voter::Absent);
+        assert_eq!(read_status(&standby, OWN, 2), VoterState::Absent);
+        assert_eq!(read_status(b"no healthy upstream", OWN, 2), VoterState::Absent);
     }
 
     #[test]
@@ -230,10 +240,10 @@ mod tests {
             );
             read_metrics(page.as_bytes(), 0xab)
         };
-        assert_eq!(read("ab", 1), Voter::HasLeader);
-        assert_eq!(read("ab", 0), Voter::Leaderless);
-        assert_eq!(read("abc", 1), Voter::Absent);
-        assert_eq!(read_metrics(b"no healthy upstream", 0xab), Voter::Absent);
+        assert_eq!(read("ab", 1), VoterState::HasLeader);
+        assert_eq!(read("ab", 0), VoterState::Leaderless);
+        assert_eq!(read("abc", 1), VoterState::Absent);
+        assert_eq!(read_metrics(b"no healthy upstream", 0xab), VoterState::Absent);
     }
 
     #[test]
@@ -283,10 +293,10 @@ mod tests {
     #[test]
     fn only_a_tls_error_shows_that_the_voter_is_running() {
         use io::ErrorKind::{ConnectionRefused, ConnectionReset, InvalidData, UnexpectedEof};
-        assert_eq!(read_error(&Error::Io(InvalidData.into())), Voter::Runs);
+        assert_eq!(read_error(&Error::Io(InvalidData.into())), VoterState::Running);
         for kind in [ConnectionRefused, ConnectionReset, UnexpectedEof] {
-            assert_eq!(read_error(&Error::Io(kind.into())), Voter::Absent);
+            assert_eq!(read_error(&Error::Io(kind.into())), VoterState::Absent);
         }
-        assert_eq!(read_error(&Error::Timeout("request")), Voter::Absent);
+        assert_eq!(read_error(&Error::Timeout("request")), VoterState::Absent);
     }
 }

@@ -114,7 +114,7 @@ impl FlushStep {
     fn add(&mut self, mut new: Commit, bytes: usize, log_bytes: u64, waiters: Vec<Waiter>) {
         self.dropped.add(new.removed, &mut new.rows, waiters);
         let commit = &mut self.commit;
-        assert!(new.applied.index >= commit.applied.index, "changes come in the order of the log");
+        assert!(new.applied.index >= commit.applied.index, "changes are queued in log order");
         commit.applied = new.applied;
         commit.conf_state = new.conf_state.or(commit.conf_state.take());
         append(&mut commit.records, new.records);
@@ -165,18 +165,19 @@ impl FlushQueue {
     /// Adds the changes of an applied batch.
     pub fn push(&self, step: Commit, bytes: usize, log_bytes: u64, waiters: Vec<Waiter>) {
         self.removing.fetch_add(step.removed.len(), Ordering::Relaxed);
-        let most = self.commit_bytes.saturating_mul(STEP_COMMITS).min(self.step_capacity_bytes());
-        let ends = self.has_little_space() && removals::compaction_in(&step.rows).is_some();
+        let step_bytes_max =
+            self.commit_bytes.saturating_mul(STEP_COMMITS).min(self.step_capacity_bytes());
+        let ends_step = self.has_little_space() && removals::compaction_in(&step.rows).is_some();
         let mut state = self.state.lock();
-        if state.open.bytes + bytes > most && state.open.since.is_some() {
+        if state.open.bytes + bytes > step_bytes_max && state.open.since.is_some() {
             state.close_step();
         }
         let is_first = state.open.since.is_none();
         state.open.add(step, bytes, log_bytes, waiters);
-        if ends {
+        if ends_step {
             state.close_step();
         }
-        if is_first || ends || state.open.is_due(self.commit_bytes) {
+        if is_first || ends_step || state.open.is_due(self.commit_bytes) {
             self.changed.notify_one();
         }
     }
@@ -186,7 +187,7 @@ impl FlushQueue {
         let mut state = self.state.lock();
         debug_assert!(
             state.stored_compaction <= revision.max(0),
-            "the compaction went back to {revision}"
+            "the compact revision decreased to {revision}"
         );
         state.stored_compaction = revision;
     }
@@ -215,16 +216,16 @@ impl FlushQueue {
     /// Requests a commit of all queued changes. The receiver completes once they are in the database file, or fails if
     /// the flusher has exited.
     pub fn commit_now(&self) -> oneshot::Receiver<()> {
-        let (done, wait) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
         // After a stop, the flusher may never read the queue again. A thread waiting for the commit would then block
         // shutdown.
         if !state.stop {
             // The open step is written after all complete steps, so its commit covers every queued change.
-            state.open.committed.push(done);
+            state.open.committed.push(sender);
             self.changed.notify_one();
         }
-        wait
+        receiver
     }
 
     /// Asks for a commit of all waiting changes, and does not wait for it.
@@ -388,7 +389,7 @@ fn add_rows(to: &mut Vec<RowChange>, from: Vec<RowChange>) {
     for row in from {
         if is_large(&row) {
             let older = to.iter().rposition(|(table, key, _)| (*table, key) == (row.0, &row.1));
-            older.map(|place| to.remove(place));
+            older.map(|position| to.remove(position));
         }
         to.push(row);
     }
@@ -402,8 +403,8 @@ mod tests {
     use super::*;
 
     /// Returns whether the sender has been dropped.
-    fn is_left(waits: &mut oneshot::Receiver<()>) -> bool {
-        waits.try_recv() == Err(oneshot::error::TryRecvError::Closed)
+    fn is_sender_dropped(receiver: &mut oneshot::Receiver<()>) -> bool {
+        receiver.try_recv() == Err(oneshot::error::TryRecvError::Closed)
     }
 
     #[test]
@@ -412,14 +413,14 @@ mod tests {
         stopped.stop();
         let (_, is_last) = stopped.next_step(None);
         assert!(is_last);
-        assert!(is_left(&mut stopped.commit_now()));
+        assert!(is_sender_dropped(&mut stopped.commit_now()));
         let failed = FlushQueue::new(1);
-        let mut waits = failed.commit_now();
+        let mut receiver = failed.commit_now();
         let (step, _) = failed.next_step(None);
         failed.put_back(step);
-        assert!(!is_left(&mut waits));
+        assert!(!is_sender_dropped(&mut receiver));
         failed.close();
-        assert!(is_left(&mut waits) && is_left(&mut failed.commit_now()));
+        assert!(is_sender_dropped(&mut receiver) && is_sender_dropped(&mut failed.commit_now()));
     }
 
     #[test]
@@ -457,8 +458,9 @@ mod tests {
     fn check(step: &FlushStep, first: u64, last: u64) {
         let Commit { applied, records, rows, .. } = &step.commit;
         assert_eq!((applied.index, step.log_bytes), (last, 100 * last));
-        let mains =
-            |of: &mut dyn Iterator<Item = &Revision>| of.map(|at| at.main).collect::<Vec<_>>();
+        let mains = |revisions: &mut dyn Iterator<Item = &Revision>| {
+            revisions.map(|at| at.main).collect::<Vec<_>>()
+        };
         let from = first as i64;
         let to = last as i64;
         assert_eq!(mains(&mut records.iter().map(|(at, _)| at)), (from..=to).collect::<Vec<_>>());
@@ -470,24 +472,27 @@ mod tests {
     fn queue_is_flushed_in_bounded_steps_with_their_own_applied_index() {
         let queue = FlushQueue::new(2);
         (1..=7).for_each(|index| put(&queue, index));
-        let mut asked = queue.commit_now();
+        let mut committed = queue.commit_now();
         // A step holds up to eight times the commit size of 2 bytes, which is enough for five records of 3 bytes.
         let (first, _) = queue.next_step(None);
         check(&first, 1, 5);
         (8..=11).for_each(|index| put(&queue, index));
         queue.put_back(first);
         queue.stop();
-        let (again, is_last) = queue.next_step(None);
-        check(&again, 1, 5);
-        assert!(!is_last && again.committed.is_empty(), "who asked later waits for more");
+        let (requeued, is_last) = queue.next_step(None);
+        check(&requeued, 1, 5);
+        assert!(
+            !is_last && requeued.committed.is_empty(),
+            "a later commit request waits for a later step"
+        );
         let (second, is_last) = queue.next_step(None);
         check(&second, 6, 10);
-        assert!(!is_last && asked.try_recv().is_err());
+        assert!(!is_last && committed.try_recv().is_err());
         notify_committed(second.committed);
-        assert_eq!(asked.try_recv(), Ok(()));
+        assert_eq!(committed.try_recv(), Ok(()));
         let (last, is_last) = queue.next_step(None);
         check(&last, 11, 11);
-        assert!(is_last, "only now is all written");
+        assert!(is_last, "this step drains the queue");
     }
 
     #[test]

@@ -65,17 +65,20 @@ mod tests {
     fn alarm_counts_as_own_only_after_a_local_proposal() {
         let alarm = OwnAlarm::default();
         let now = Instant::now();
-        assert!(!alarm.is_own(true, now), "a person raised it");
+        assert!(!alarm.is_own(true, now), "an operator raised the alarm");
         assert!(!alarm.is_own(false, now));
         alarm.proposed(now);
-        assert!(!alarm.is_own(false, now), "it is not applied yet");
+        assert!(!alarm.is_own(false, now), "the alarm is not applied yet");
         assert!(alarm.is_own(true, now) && alarm.is_own(true, now + 10 * PROPOSAL_TTL));
         alarm.disarmed();
-        assert!(!alarm.is_own(true, now), "a person raised it again at once");
+        assert!(!alarm.is_own(true, now), "an operator raised the alarm again");
         alarm.disarmed();
         alarm.proposed(now);
         assert!(!alarm.is_own(true, now + PROPOSAL_TTL), "the proposal was lost");
         alarm.resume();
-        assert!(!alarm.is_own(true, now), "a person replaced it while the member was away");
+        assert!(
+            !alarm.is_own(true, now),
+            "an operator replaced the alarm while the member was down"
+        );
     }
 }

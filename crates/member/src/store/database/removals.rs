@@ -97,9 +97,9 @@ impl RecordRemovals {
         self.current.revisions.len() + self.next.revisions.len() <= SLICE
     }
 
-    /// Returns the next slice of at most `most` records, in ascending order. With the last slice of a batch, the rows
-    /// that mark the compaction as complete are added to `rows`.
-    pub fn take(&mut self, most: usize, rows: &mut Vec<Row>) -> Vec<Revision> {
+    /// Returns the next slice of at most `count_max` records, in ascending order. With the last slice of a batch, the
+    /// rows that mark the compaction as complete are added to `rows`.
+    pub fn take(&mut self, count_max: usize, rows: &mut Vec<Row>) -> Vec<Revision> {
         if self.current.is_drained() && self.next.is_complete() {
             let waiters = std::mem::take(&mut self.current.waiters);
             self.current = std::mem::take(&mut self.next);
@@ -107,7 +107,7 @@ impl RecordRemovals {
             self.current.revisions.sort_unstable_by(|a, b| b.cmp(a));
         }
         let revisions = &mut self.current.revisions;
-        let mut slice = revisions.split_off(revisions.len().saturating_sub(most));
+        let mut slice = revisions.split_off(revisions.len().saturating_sub(count_max));
         slice.reverse();
         if revisions.is_empty() {
             *revisions = Vec::new();

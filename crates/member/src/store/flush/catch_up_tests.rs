@@ -33,8 +33,8 @@ fn start(disk: &SimDisk) -> Member {
         log_beside: false,
         ..testing::config()
     };
-    SteppedMember::new(testing::start_as(disk, config).expect("a whole disk"))
-        .expect("a working disk")
+    SteppedMember::new(testing::start_as(disk, config).expect("the member starts"))
+        .expect("the disk works")
 }
 
 fn volume(bytes: u64) -> SimDisk {
@@ -52,15 +52,15 @@ fn puts(keys: Range<u8>) -> Vec<Bytes> {
     keys.map(put).collect()
 }
 
-/// Builds a message with the entries of `log` at the positions `places`. The first `committed` entries are committed.
+/// Builds a message with the entries of `log` at `positions`. The first `committed` entries are committed.
 fn append(
     member: &Member,
     log: &[Bytes],
-    places: Range<usize>,
+    positions: Range<usize>,
     committed: usize,
 ) -> raftpb::Message {
     let to = member.state.member_id;
-    let index = MEMBERS + places.start as u64;
+    let index = MEMBERS + positions.start as u64;
     let entry = |(index, data): (u64, &Bytes)| raftpb::Entry {
         term: Some(TERM),
         index: Some(index),
@@ -75,7 +75,7 @@ fn append(
         log_term: Some(if index == MEMBERS { 1 } else { TERM }),
         index: Some(index),
         commit: Some(MEMBERS + committed as u64),
-        entries: (index + 1..).zip(&log[places]).map(entry).collect(),
+        entries: (index + 1..).zip(&log[positions]).map(entry).collect(),
         ..Default::default()
     }
 }
@@ -84,12 +84,12 @@ fn append(
 /// entry's position. Returns the member's resulting number of entries.
 fn burst(member: &mut Member, log: &[Bytes], committed: impl Fn(usize) -> usize) -> usize {
     let count = |member: &Member| (member.node().last_index() - MEMBERS) as usize;
-    for place in count(member)..log.len() {
-        let message = append(member, log, place..place + 1, committed(place));
+    for position in count(member)..log.len() {
+        let message = append(member, log, position..position + 1, committed(position));
         crate::peers::receive(&member.state.raft, &member.state.peers, message)
-            .expect("a valid message");
+            .expect("the message is valid");
     }
-    member.settle().expect("a working disk");
+    member.settle().expect("the disk works");
     count(member)
 }
 
@@ -100,7 +100,7 @@ fn catch_up_entries_are_appended_only_as_fast_as_the_store_flushes() {
     assert_eq!(burst(&mut member, &log, |_| log.len()), 8);
     assert_eq!(burst(&mut member, &log, |_| log.len()), 8);
     while member.state.reader.memory_bytes() > 0 {
-        member.flush().expect("there is room");
+        member.flush().expect("the disk has space");
     }
     assert_eq!(burst(&mut member, &log, |_| log.len()), 16);
 }
@@ -108,7 +108,7 @@ fn catch_up_entries_are_appended_only_as_fast_as_the_store_flushes() {
 #[test]
 fn catch_up_limit_is_relaxed_for_uncommitted_entries_or_a_large_disk() {
     let log = puts(0..34);
-    assert_eq!(burst(&mut start(&volume(16 * MIB)), &log, |place| place), 33);
+    assert_eq!(burst(&mut start(&volume(16 * MIB)), &log, |position| position), 33);
     assert_eq!(burst(&mut start(&volume(16 * MIB)), &log, |_| 0), 34);
     assert_eq!(burst(&mut start(&SimDisk::new()), &log, |_| log.len()), 34);
 }
@@ -119,12 +119,12 @@ fn flush_without_space_releases_the_wal_retained_for_peers() {
     let log = puts(0..9);
     let mut member = start(&disk);
     for count in 1..=log.len() {
-        member.flush().expect("there is room");
+        member.flush().expect("the disk has space");
         burst(&mut member, &log[..count], |_| count);
     }
     let before = disk.reserved_bytes();
     disk.set_store_free_bytes(Some(MIB + MIB / 8));
-    member.flush().expect("the flusher waits");
+    member.flush().expect("a full disk is not an error");
     assert!(disk.reserved_bytes() + MIB < before);
     disk.restart(Loss::Unsynced);
     assert_eq!(start(&disk).node().last_index(), member.node().last_index());
@@ -150,7 +150,7 @@ fn rounds() -> Vec<Bytes> {
 /// Applies all of `log` before any of it reaches the database file.
 fn apply_all(disk: &SimDisk, log: &[Bytes]) -> Member {
     let mut member = start(disk);
-    member.receive(append(&member, log, 0..log.len(), log.len())).expect("a working disk");
+    member.receive(append(&member, log, 0..log.len(), log.len())).expect("the disk works");
     member
 }
 
@@ -161,11 +161,11 @@ fn store_until(member: &mut Member, done: impl Fn(&Member) -> bool) {
             return;
         }
         if !member.has_work(Thread::Flusher) {
-            member.sweep().expect("a working disk");
+            member.sweep().expect("the disk works");
         }
-        member.flush().expect("a full disk is no error");
+        member.flush().expect("a full disk is not an error");
     }
-    panic!("the file stays at {:?}", member.state.store.storage.applied());
+    panic!("the store is stuck at {:?}", member.state.store.storage.applied());
 }
 
 #[test]
@@ -178,7 +178,7 @@ fn compaction_frees_space_for_blocked_flushes_even_after_a_crash() {
                 && !state.store.flush.is_removing()
                 && state.reader.memory_bytes() == 0
         });
-        let hash = member.state.reader.hash_kv(0).expect("a whole store");
+        let hash = member.state.reader.hash_kv(0).expect("the store is intact");
         (hash, member.state.store.storage.view().counts().records)
     };
     let expected = outcome(apply_all(&SimDisk::new(), &log));

@@ -73,7 +73,7 @@ pub(crate) async fn run_automatic(member: Arc<MemberState>) -> Result<(), Error>
 
 async fn defragment(state: Arc<MemberState>, is_manual: bool) -> Result<(), Error> {
     let guard = Arc::clone(state.store.flush.defragment_lock()).lock_owned().await;
-    let (done, wait) = oneshot::channel();
+    let (done, receiver) = oneshot::channel();
     let member = Arc::clone(&state);
     let work = move || {
         let (result, old) = match copy(&member, is_manual) {
@@ -89,7 +89,7 @@ async fn defragment(state: Arc<MemberState>, is_manual: bool) -> Result<(), Erro
         }
     };
     state.lifecycle.threads.spawn("defragment", work)?;
-    wait.await.map_err(|_| Error::Stopped)?
+    receiver.await.map_err(|_| Error::Stopped)?
 }
 
 fn copy(member: &MemberState, is_manual: bool) -> Result<RetiredFile, Error> {
@@ -145,7 +145,7 @@ fn copy_in_steps(raft: &RaftHandle, store: &Store, is_manual: bool) -> Result<Re
     hit(Failpoint::DefragBeforeCopy);
     let live_bytes = store.storage.sizes()?.live_bytes;
     let mut throttled_steps_left = THROTTLED_STEPS_FACTOR * live_bytes.div_ceil(STEP_BYTES as u64);
-    let mut pace = Throttle::new(&raft.status);
+    let mut throttle = Throttle::new(&raft.status);
     let mut is_busy = false;
     while match (is_manual, is_busy) {
         (true, _) => copy.step_quickly()?,
@@ -155,13 +155,13 @@ fn copy_in_steps(raft: &RaftHandle, store: &Store, is_manual: bool) -> Result<Re
         if store.flush.is_stopping() {
             return Err(Error::Stopped);
         }
-        let rest = pace.next_delay(&raft.status);
-        is_busy = !is_manual && !rest.is_zero() && throttled_steps_left > 0;
+        let delay = throttle.next_delay(&raft.status);
+        is_busy = !is_manual && !delay.is_zero() && throttled_steps_left > 0;
         if is_busy {
             throttled_steps_left -= 1;
-            std::thread::sleep(rest);
+            std::thread::sleep(delay);
         }
-        pace.begin_slice();
+        throttle.begin_slice();
     }
     Ok(copy.finish(|| store.sync_commit(store.storage.applied().index))?)
 }
@@ -176,15 +176,18 @@ fn shrink(raft: &RaftHandle, store: &Store, mut old: RetiredFile) {
     }
     let Some(_guard) = store.flush.shrink_lock().try_lock() else { return };
     let deadline = Instant::now() + READERS_TIMEOUT;
-    let mut pace = Throttle::new(&raft.status);
+    let mut throttle = Throttle::new(&raft.status);
     while old.shrink(SHRINK_BYTES) {
         if store.flush.is_stopping() || (old.has_readers() && Instant::now() > deadline) {
             return;
         }
-        let rest =
-            if old.has_readers() { READERS_POLL_INTERVAL } else { pace.next_delay(&raft.status) };
-        std::thread::sleep(rest);
-        pace.begin_slice();
+        let delay = if old.has_readers() {
+            READERS_POLL_INTERVAL
+        } else {
+            throttle.next_delay(&raft.status)
+        };
+        std::thread::sleep(delay);
+        throttle.begin_slice();
     }
 }
 
@@ -199,11 +202,12 @@ mod tests {
 
     #[test]
     fn repeated_defragment_does_not_wait_for_readers_of_the_old_file() {
-        let booted = testing::start_as(&SimDisk::new(), testing::config()).expect("a fresh member");
-        testing::with_member(booted, async |member, _| {
+        let parts =
+            testing::start_as(&SimDisk::new(), testing::config()).expect("the member starts");
+        testing::with_member(parts, async |member, _| {
             let reader = member.store.storage.view();
             for _ in 0..3 {
-                run(Arc::clone(&member)).await.expect("there is room");
+                run(Arc::clone(&member)).await.expect("the disk has space");
                 // The lock is released, although the old file cannot be freed while `reader` exists.
                 assert!(member.store.flush.defragment_lock().try_lock().is_ok());
             }
@@ -241,9 +245,9 @@ mod tests {
         for loss in [Loss::Process, Loss::Unsynced, Loss::Torn(1), Loss::Torn(2)] {
             for crash_at in 0.. {
                 let disk = SimDisk::new();
-                disk.create_dir("/data/member/snap".as_ref()).expect("a working disk");
+                disk.create_dir("/data/member/snap".as_ref()).expect("the disk works");
                 let storage = store(&disk);
-                storage.commit(&commit(1, 100), Durability::Checkpoint).expect("a working disk");
+                storage.commit(&commit(1, 100), Durability::Checkpoint).expect("the disk works");
                 disk.crash_after(crash_at);
                 let done = defragment(&storage, &commit(2, 3));
                 let crashed = disk.has_crashed();
@@ -262,7 +266,7 @@ mod tests {
                     "{case}"
                 );
                 assert_eq!(
-                    disk.list("/data/member/snap".as_ref()).expect("a folder"),
+                    disk.list("/data/member/snap".as_ref()).expect("the directory exists"),
                     ["db"],
                     "{case}"
                 );

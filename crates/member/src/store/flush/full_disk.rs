@@ -43,12 +43,12 @@ impl Flusher {
 
     /// The space that a commit of `step` must leave free.
     pub(super) fn margin(&self, step: &FlushStep) -> Margin {
-        let is_short = self.lacks_space() || self.member.cluster.has_nospace_alarm();
+        let is_low_on_space = self.lacks_space() || self.member.cluster.has_nospace_alarm();
         // A step that contains only removals or a compaction frees space.
-        let makes_space = step.since.is_none() || is_short && step.commit.records.is_empty();
+        let makes_space = step.since.is_none() || is_low_on_space && step.commit.records.is_empty();
         if makes_space {
             Margin::None
-        } else if !is_short {
+        } else if !is_low_on_space {
             Margin::Data
         } else if self.member.store.disk.file() == FileState::Exhausted {
             Margin::LastDeletions

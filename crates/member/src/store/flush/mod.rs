@@ -114,10 +114,10 @@ impl Flusher {
     fn limit_waiting_bytes(&self) -> u64 {
         let reserve = deletions::lease_reserve(&self.member.leases.lessor.lock());
         self.member.store.set_lease_reserve(reserve);
-        let left = self.member.space.disk_available_bytes();
-        let for_data = left.saturating_sub(reserve);
+        let available_bytes = self.member.space.disk_available_bytes();
+        let for_data = available_bytes.saturating_sub(reserve);
         self.member.store.flush.set_disk_capacity_bytes(space::waiting_bytes_max(for_data));
-        left
+        available_bytes
     }
 
     /// Runs until `Store::stop_flusher` is called, and then writes a final checkpoint.
@@ -146,7 +146,7 @@ impl Flusher {
             .checkpoint(|| self.member.store.sync_commit(storage.applied().index))
         {
             Err(StorageError::NoSpace { usable: true, .. }) => Ok(()),
-            done => done,
+            outcome => outcome,
         }
     }
 
@@ -160,8 +160,9 @@ impl Flusher {
         let removal_at = self.removals.is_due().then_some(self.next_removal);
         let watches_space = self.was_full()
             || self.member.store.lease_reserve() > deletions::GUARANTEED_TOMBSTONE_BYTES;
-        let look_at = (watches_space && !self.removals.has_next()).then_some(self.next_space_check);
-        [self.checkpoint_at(), removal_at, look_at].into_iter().flatten().min()
+        let space_check_at =
+            (watches_space && !self.removals.has_next()).then_some(self.next_space_check);
+        [self.checkpoint_at(), removal_at, space_check_at].into_iter().flatten().min()
     }
 
     /// Whether [`Self::run`] would write a step now.
@@ -171,16 +172,16 @@ impl Flusher {
         self.paused_until.is_none() && self.member.store.flush.is_due(self.next_deadline())
     }
 
-    /// Waits until a commit is due, or until `at_most`. Then writes the oldest waiting step. Returns false after the
+    /// Waits until a commit is due, or until `deadline`. Then writes the oldest waiting step. Returns false after the
     /// last step.
-    pub fn write_next_step(&mut self, at_most: Option<Instant>) -> Result<bool, StorageError> {
-        let wake_at = [self.next_deadline(), at_most].into_iter().flatten().min();
+    pub fn write_next_step(&mut self, deadline: Option<Instant>) -> Result<bool, StorageError> {
+        let wake_at = [self.next_deadline(), deadline].into_iter().flatten().min();
         let (mut step, is_last) = self.member.store.flush.next_step(wake_at);
         self.take_removals(&mut step, is_last);
-        let logged = step.log_bytes.max(self.log_bytes);
-        let left = self.limit_waiting_bytes();
-        let due = logged.saturating_sub(self.checkpoint_log_bytes)
-            >= space::checkpoint_log_bytes(&self.member.config, left)
+        let log_bytes = step.log_bytes.max(self.log_bytes);
+        let available_bytes = self.limit_waiting_bytes();
+        let due = log_bytes.saturating_sub(self.checkpoint_log_bytes)
+            >= space::checkpoint_log_bytes(&self.member.config, available_bytes)
             || self.removals_need_checkpoint()
             || self.frees_pages
             // Checkpoint membership changes. Replaying them with a lower `--max-learners` would reject a learner that
@@ -204,8 +205,8 @@ impl Flusher {
                 }
                 true
             }
-            done => {
-                let should_continue = done? && !is_last;
+            outcome => {
+                let should_continue = outcome? && !is_last;
                 if should_continue {
                     self.recheck_space()?;
                 }
@@ -222,7 +223,7 @@ impl Flusher {
         }
         debug_assert!(
             self.applied.index <= self.member.raft.status.applied.load(Ordering::Acquire),
-            "the file has entry {}, which is not applied",
+            "entry {} is stored but not applied",
             self.applied.index
         );
         // Update `stored` after `deletion_space`, because the raft thread then stops counting the deletions up to this
@@ -271,8 +272,8 @@ impl Flusher {
     fn take_slice(&mut self, commit: &mut Commit) {
         // A member that catches up must remove records as fast as it adds them.
         let added = if self.member.store.flush.is_behind() { commit.records.len() } else { 0 };
-        let most = if self.lacks_space() { FULL_DISK_SLICE } else { removals::SLICE + added };
-        commit.removed = self.removals.take(most, &mut commit.rows);
+        let count_max = if self.lacks_space() { FULL_DISK_SLICE } else { removals::SLICE + added };
+        commit.removed = self.removals.take(count_max, &mut commit.rows);
     }
 
     /// Writes a step. Returns false if the raft thread has exited, in which case the flusher exits too, and the next
@@ -286,8 +287,8 @@ impl Flusher {
             step.commit.applied = self.applied;
             step.log_bytes = self.log_bytes;
         }
-        let removes = !step.commit.removed.is_empty() || !step.commit.rows.is_empty();
-        let nothing_new = step.since.is_none() && !removes;
+        let has_removals = !step.commit.removed.is_empty() || !step.commit.rows.is_empty();
+        let nothing_new = step.since.is_none() && !has_removals;
         if nothing_new && (durability == Durability::Buffered || self.unsynced_since.is_none()) {
             notify_committed(step.committed);
             return Ok(true);
@@ -302,7 +303,7 @@ impl Flusher {
         step.commit.margin = self.margin(&step);
         step.commit.reserved_bytes = self.member.store.lease_reserve();
         let started = clock::now();
-        let mut pace = Throttle::new(&self.member.raft.status);
+        let mut throttle = Throttle::new(&self.member.raft.status);
         failpoints::before(&step.commit);
         if let Err(error) = self.member.store.storage.commit(&step.commit, durability) {
             let Commit { removed, rows, .. } = &mut step.commit;
@@ -313,7 +314,7 @@ impl Flusher {
         failpoints::after(&step.commit);
         self.member.metrics.backend_commit.observe(clock::since(started).as_secs_f64());
         if !step.commit.removed.is_empty() {
-            self.next_removal = clock::now() + pace.next_delay(&self.member.raft.status);
+            self.next_removal = clock::now() + throttle.next_delay(&self.member.raft.status);
         }
         // A commit that left writes in memory is not durable, so it must not truncate the WAL (invariant 3).
         self.has_backlog = self.member.store.storage.has_backlog();

@@ -53,12 +53,15 @@ impl Space {
 /// Returns the number of WAL bytes after which a checkpoint is due. Only a checkpoint frees old WAL files and the space
 /// of removed records. When space is low, checkpoints therefore happen earlier than configured, though not with every
 /// commit.
-pub(super) fn checkpoint_log_bytes(config: &Config, left: u64) -> u64 {
-    config.checkpoint_log_bytes.min((left / FREE_SPACE_DIVISOR).max(config.commit_bytes as u64))
+pub(super) fn checkpoint_log_bytes(config: &Config, available_bytes: u64) -> u64 {
+    config
+        .checkpoint_log_bytes
+        .min((available_bytes / FREE_SPACE_DIVISOR).max(config.commit_bytes as u64))
 }
 
-/// Returns how many bytes of records may be queued for the database file, given `left` free bytes. The limit shrinks
-/// as the disk fills, so that the queued records can still be written.
-pub(super) fn waiting_bytes_max(left: u64) -> usize {
-    usize::try_from((left / FREE_SPACE_DIVISOR).max(WAITING_BYTES_MIN)).unwrap_or(usize::MAX)
+/// Returns how many bytes of records may be queued for the database file, given `available_bytes` of free space. The
+/// limit shrinks as the disk fills, so that the queued records can still be written.
+pub(super) fn waiting_bytes_max(available_bytes: u64) -> usize {
+    usize::try_from((available_bytes / FREE_SPACE_DIVISOR).max(WAITING_BYTES_MIN))
+        .unwrap_or(usize::MAX)
 }

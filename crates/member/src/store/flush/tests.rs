@@ -28,8 +28,8 @@ const SPACE_FOR_REMOVALS: u64 = 5 << 20;
 fn start(disk: &SimDisk) -> SteppedMember<SimDisk> {
     let config =
         Config { commit_bytes: 1 << 20, compaction_batch: usize::MAX, ..testing::config() };
-    let booted = testing::start_as(disk, config).expect("a whole disk");
-    SteppedMember::new(booted).expect("a working disk")
+    let parts = testing::start_as(disk, config).expect("the member starts");
+    SteppedMember::new(parts).expect("the disk works")
 }
 
 fn put_many(member: &mut SteppedMember<SimDisk>, length: usize) {
@@ -40,7 +40,7 @@ fn put_many(member: &mut SteppedMember<SimDisk>, length: usize) {
         pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
     };
     let txn = pb::TxnRequest { success: (0..KEYS).map(put).collect(), ..Default::default() };
-    member.propose(RequestKind::Txn, &txn).expect("a working disk");
+    member.propose(RequestKind::Txn, &txn).expect("the disk works");
 }
 
 fn all() -> pb::DeleteRangeRequest {
@@ -52,9 +52,9 @@ fn all() -> pb::DeleteRangeRequest {
 fn compact(member: &mut SteppedMember<SimDisk>) {
     let revision = member.state.reader.current_revision();
     let request = pb::CompactionRequest { revision, ..Default::default() };
-    member.propose(RequestKind::Compaction, &request).expect("a working disk");
+    member.propose(RequestKind::Compaction, &request).expect("the disk works");
     while member.is_sweeping() {
-        member.sweep().expect("a working disk");
+        member.sweep().expect("the disk works");
     }
 }
 
@@ -69,22 +69,25 @@ fn compacted_records_are_removed_while_a_later_change_lacks_space() {
     put_many(&mut member, 1);
     put_many(&mut member, 2);
     compact(&mut member);
-    member.flush().expect("there is room");
+    member.flush().expect("the disk has space");
     let dropped = removing(&member.state);
-    assert!(dropped > KEYS / 2, "all but one slice is there still");
-    member.propose(RequestKind::DeleteRange, &all()).expect("a working disk");
+    assert!(dropped > KEYS / 2, "only one slice has been removed");
+    member.propose(RequestKind::DeleteRange, &all()).expect("the disk works");
     disk.set_store_free_bytes(Some(SPACE_FOR_REMOVALS));
-    member.flush().expect("the flusher waits");
+    member.flush().expect("a full disk is not an error");
     assert_eq!(removing(&member.state), 0);
     let state = Arc::clone(&member.state);
-    assert!(state.reader.memory_bytes() > 0, "the tombstones have no room");
+    assert!(state.reader.memory_bytes() > 0, "the tombstones do not fit on disk");
     disk.set_store_free_bytes(None);
-    member.flush().expect("there is room");
+    member.flush().expect("the disk has space");
     assert_eq!(state.reader.memory_bytes(), 0);
     drop((member, state));
     disk.restart(Loss::Unsynced);
-    let again = start(&disk);
-    assert_eq!((again.state.reader.key_count(), again.state.reader.current_revision()), (0, 4));
+    let restarted = start(&disk);
+    assert_eq!(
+        (restarted.state.reader.key_count(), restarted.state.reader.current_revision()),
+        (0, 4)
+    );
 }
 
 #[test]
@@ -97,7 +100,7 @@ fn leaderless_member_flushes_its_whole_log_to_a_full_file_without_an_alarm() {
     disk.set_store_free_bytes(Some(2 * SPACE_FOR_REMOVALS + (4 << 20)));
     while member.state.reader.memory_bytes() > 0 {
         assert_ne!(member.state.store.disk.file(), FileState::Exhausted);
-        member.flush().expect("a working disk");
+        member.flush().expect("the disk works");
     }
     assert_ne!(member.state.store.disk.file(), FileState::Writable);
     assert!(!member.state.cluster.has_nospace_alarm());
@@ -111,11 +114,11 @@ fn externally_freed_space_is_detected_at_the_next_check() {
     put_many(&mut member, 1);
     let is_full = |member: &SteppedMember<SimDisk>| member.state.space.disk_is_full();
     while !is_full(&member) {
-        member.flush().expect("a working disk");
+        member.flush().expect("the disk works");
     }
     disk.set_store_free_bytes(None);
     member.flusher().next_space_check = Instant::now();
-    member.flush().expect("there is room");
+    member.flush().expect("the disk has space");
     assert!(!member.state.store.disk.file_is_full());
 }
 
@@ -128,13 +131,13 @@ fn put_rejected_by_a_peer_alarm_raises_no_local_alarm() {
         member_id: 7,
         alarm: pb::AlarmType::Nospace as i32,
     };
-    member.propose(RequestKind::Alarm, &alarm(AlarmAction::Activate)).expect("a working disk");
+    member.propose(RequestKind::Alarm, &alarm(AlarmAction::Activate)).expect("the disk works");
     let state = Arc::clone(&member.state);
     // Simulate a member whose database file was full earlier, and whose own alarm has been disarmed.
     state.store.disk.on_commit_no_space();
     state.store.disk.set_records_fit(true);
     assert_eq!(state.space.check_quota(1), Err(Error::NoSpace));
-    member.propose(RequestKind::Alarm, &alarm(AlarmAction::Deactivate)).expect("a working disk");
+    member.propose(RequestKind::Alarm, &alarm(AlarmAction::Deactivate)).expect("the disk works");
     assert!(!state.cluster.has_nospace_alarm());
     assert_eq!(state.space.check_quota(1), Ok(()));
 }
@@ -149,7 +152,7 @@ fn delete_only_txn_is_not_blocked_by_a_full_disk() {
     let delete = pb::request_op::Request::RequestDeleteRange(all());
     let success = vec![pb::RequestOp { request: Some(delete) }];
     let txn = pb::TxnRequest { success, ..Default::default() };
-    member.propose(RequestKind::Txn, &txn).expect("a working disk");
+    member.propose(RequestKind::Txn, &txn).expect("the disk works");
     assert_eq!(state.reader.key_count(), 0);
 }
 
@@ -158,37 +161,41 @@ fn delete_without_space_for_tombstones_is_rejected_before_proposal() {
     let disk = SimDisk::new();
     let mut member = start(&disk);
     put_many(&mut member, 1);
-    member.flush().expect("there is room");
-    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("no network");
+    member.flush().expect("the disk has space");
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().build().expect("the runtime builds");
     let state = Arc::clone(&member.state);
-    let mut admit =
-        |deletion: &pb::DeleteRangeRequest| match state.space.admit_deletion(deletion)? {
-            true => {
-                let mut measured =
-                    std::pin::pin!(state.space.measure_deletions(vec![deletion.clone()]));
-                let first = std::future::poll_fn(|cx| Poll::Ready(measured.as_mut().poll(cx)));
-                assert!(runtime.block_on(first).is_pending(), "it waits for the flusher");
-                member.flush().expect("nothing waits");
-                let second = std::future::poll_fn(|cx| Poll::Ready(measured.as_mut().poll(cx)));
-                assert!(runtime.block_on(second).is_pending(), "it waits for the count");
-                member.settle().expect("a working disk");
-                runtime.block_on(measured).map(drop)
-            }
-            false => Ok(()),
-        };
-    let some = pb::DeleteRangeRequest { range_end: "many/00000000000000000100".into(), ..all() };
+    let mut admit = |deletion: &pb::DeleteRangeRequest| match state
+        .space
+        .admit_deletion(deletion)?
+    {
+        true => {
+            let mut measured =
+                std::pin::pin!(state.space.measure_deletions(vec![deletion.clone()]));
+            let first = std::future::poll_fn(|cx| Poll::Ready(measured.as_mut().poll(cx)));
+            assert!(runtime.block_on(first).is_pending(), "the check waits for the flusher");
+            member.flush().expect("the flush succeeds");
+            let second = std::future::poll_fn(|cx| Poll::Ready(measured.as_mut().poll(cx)));
+            assert!(runtime.block_on(second).is_pending(), "the check waits for the measurement");
+            member.settle().expect("the disk works");
+            runtime.block_on(measured).map(drop)
+        }
+        false => Ok(()),
+    };
+    let small_deletion =
+        pb::DeleteRangeRequest { range_end: "many/00000000000000000100".into(), ..all() };
     assert_eq!(admit(&all()), Ok(()));
     disk.set_store_free_bytes(Some(SPACE_FOR_REMOVALS));
     assert_eq!(admit(&all()), Err(Error::NoSpace));
-    assert_eq!(admit(&some), Ok(()), "there is room for a few");
+    assert_eq!(admit(&small_deletion), Ok(()), "a small deletion fits");
     while state.store.disk.on_commit_no_space() != FileState::Exhausted {}
-    assert_eq!(admit(&some), Err(Error::NoSpace));
+    assert_eq!(admit(&small_deletion), Err(Error::NoSpace));
 }
 
 #[tokio::test(flavor = "current_thread", start_paused = true)]
 async fn commit_now_waits_for_the_batch_visible_to_readers() {
     let mut member = start(&SimDisk::new());
-    member.propose(RequestKind::DeleteRange, &all()).expect("a working disk");
+    member.propose(RequestKind::DeleteRange, &all()).expect("the disk works");
     let state = &member.state;
     let minute = Duration::from_secs(60);
     let status = &state.raft.status;
@@ -201,16 +208,16 @@ async fn commit_now_waits_for_the_batch_visible_to_readers() {
 }
 
 /// Puts random, incompressible keys and values of the given lengths, and flushes them to the database file.
-fn put_noise(member: &mut SteppedMember<SimDisk>, seed: u64, key: usize, value: usize) {
+fn put_random(member: &mut SteppedMember<SimDisk>, seed: u64, key: usize, value: usize) {
     let mut rng = etched_sim::Rng::new(seed);
     for _ in 0..50 {
         let key = rng.bytes(key).into();
         let value = rng.bytes(value).into();
         member
             .propose(RequestKind::Put, &pb::PutRequest { key, value, ..Default::default() })
-            .expect("a working disk");
+            .expect("the disk works");
     }
-    member.flush().expect("a full disk is no error");
+    member.flush().expect("a full disk is not an error");
 }
 
 #[test]
@@ -218,7 +225,7 @@ fn records_in_both_file_and_memory_are_counted_once() {
     let mut member = start(&SimDisk::new());
     let value = etched_sim::Rng::new(1).bytes(1_000_000).into();
     let put = pb::PutRequest { key: "k".into(), value, ..Default::default() };
-    member.propose(RequestKind::Put, &put).expect("a working disk");
+    member.propose(RequestKind::Put, &put).expect("the disk works");
     let state = Arc::clone(&member.state);
     let check = |when| {
         for bytes in [state.store.live_bytes(), state.store.sizes().in_use_bytes] {
@@ -227,13 +234,13 @@ fn records_in_both_file_and_memory_are_counted_once() {
     };
     check("in memory");
     while state.store.storage.view().counts().records == 0 {
-        member.flusher().commit_waiting().expect("a working disk");
+        member.flusher().commit_waiting().expect("the disk works");
     }
     assert!(state.reader.memory_bytes() > 0);
     check("in both places");
-    member.settle().expect("a working disk");
+    member.settle().expect("the disk works");
     check("in the file");
-    member.copy_store().expect("a working disk");
+    member.copy_store().expect("the disk works");
     state.store.measure_file();
     check("in a copy");
 }
@@ -243,11 +250,11 @@ fn wal_is_retained_while_a_checkpoint_waits_for_space() {
     let disk = SimDisk::new();
     let mut member = start(&disk);
     disk.set_store_volume(1 << 30);
-    put_noise(&mut member, 1, 10, 1000);
+    put_random(&mut member, 1, 10, 1000);
     disk.set_hidden_usage(1 << 30);
-    put_noise(&mut member, 2, 10, 10_000);
+    put_random(&mut member, 2, 10, 10_000);
     assert!(member.state.store.storage.has_backlog());
-    member.flush().expect("a full disk is no error");
+    member.flush().expect("a full disk is not an error");
     assert!(member.state.cluster.has_nospace_alarm());
     disk.restart(Loss::Process);
     assert_eq!(start(&disk).state.reader.key_count(), 100);
@@ -257,30 +264,30 @@ fn wal_is_retained_while_a_checkpoint_waits_for_space() {
 fn oversized_index_is_not_saved() {
     use crate::store::upkeep::index::{Job, run_job};
     let mut member = start(&SimDisk::new());
-    put_noise(&mut member, 1, 8000, 8000);
+    put_random(&mut member, 1, 8000, 8000);
     let state = &member.state;
     let mut between_steps = || assert_eq!(state.store.storage.index_status().bytes, 0);
     assert!(
         !run_job(&state.store, &state.reader, Job::Save, 1000, &mut between_steps)
-            .expect("a working disk")
+            .expect("the disk works")
     );
 }
 
 #[test]
 fn second_learner_survives_a_crash_and_restart_with_lower_max_learners() {
     let disk = SimDisk::new();
-    let booted = testing::start_as(&disk, Config { max_learners: 2, ..testing::config() });
-    let mut member = SteppedMember::new(booted.expect("an empty disk")).expect("a working disk");
+    let parts = testing::start_as(&disk, Config { max_learners: 2, ..testing::config() });
+    let mut member = SteppedMember::new(parts.expect("the member starts")).expect("the disk works");
     for id in [7, 8] {
         let context = Member { id, is_learner: true, ..Member::default() }.json();
         let change = ConfChange { id, kind: ConfChangeKind::AddLearnerNode, node_id: id, context };
         let (sender, _response) = tokio::sync::oneshot::channel();
         let waiter = Waiter { thread: 0, sender };
         member.state.raft.inbox.push(Event::Reconfigure { change, waiter });
-        member.settle().expect("a working disk");
+        member.settle().expect("the disk works");
     }
     assert_eq!(member.state.cluster.members().len(), 3);
-    member.flush().expect("a working disk");
+    member.flush().expect("the disk works");
     drop(member);
     disk.restart(Loss::Unsynced);
     assert_eq!(start(&disk).state.cluster.members().len(), 3);

@@ -54,8 +54,8 @@ impl Countdown {
     /// Called when the member has raised a new alarm, with `in_use` bytes in use.
     fn raised(&mut self, in_use: u64) {
         let before = self.disarmed_at_bytes.take();
-        let flaps = before.is_some_and(|before| in_use.abs_diff(before) < PROGRESS_BYTES);
-        self.wait = if flaps { DISARM_DELAY_MAX.min(2 * self.wait) } else { DISARM_DELAY };
+        let is_flapping = before.is_some_and(|before| in_use.abs_diff(before) < PROGRESS_BYTES);
+        self.wait = if is_flapping { DISARM_DELAY_MAX.min(2 * self.wait) } else { DISARM_DELAY };
         self.since = None;
     }
 
@@ -67,7 +67,7 @@ impl Countdown {
 }
 
 pub(crate) async fn run(
-    rounds: JobTicker,
+    ticker: JobTicker,
     config: &Config,
     store: &Arc<Store>,
     threads: &Threads,
@@ -75,36 +75,36 @@ pub(crate) async fn run(
 ) {
     let paths = config.paths();
     let was_own = on_thread(threads, &paths, |paths| paths.own_alarm().exists()).await;
-    let mut is_noted = was_own.unwrap_or_default();
+    let mut has_marker = was_own.unwrap_or_default();
     // A crash, or the full disk itself, may have prevented the marker file from being written.
     let is_active = || proposer.cluster().alarms.contains(&(proposer.member_id(), NOSPACE));
-    if is_noted
+    if has_marker
         || is_active()
             && on_thread(threads, store, |store| disk_has_space(store)).await == Some(false)
     {
         store.own_alarm.resume();
     }
     // The marker file is kept up to date even if the gate is disabled, because a later start may enable the gate.
-    let is_on = config.has(GATE);
+    let is_enabled = config.has(GATE);
     let mut countdown = Countdown::new();
     let mut was_own = false;
     loop {
         let raised = proposer.alarm_raised();
         let is_own = store.own_alarm.is_own(is_active(), clock::now());
-        if is_own != is_noted {
+        if is_own != has_marker {
             // If the update fails, the next iteration retries it.
-            is_noted ^= set_own_marker(threads, &store.pins, &paths, is_own).await;
+            has_marker ^= set_own_marker(threads, &store.pins, &paths, is_own).await;
         }
         if !std::mem::replace(&mut was_own, is_own) && is_own {
             countdown.raised(store.live_bytes());
         }
-        if is_on && proposer.has_leader() {
+        if is_enabled && proposer.has_leader() {
             disarm_removed(proposer);
             if is_own {
                 disarm_own(config, store, threads, proposer, &mut countdown).await;
             }
         }
-        let _ = tokio::time::timeout_at(rounds.next_tick(), raised).await;
+        let _ = tokio::time::timeout_at(ticker.next_tick(), raised).await;
     }
 }
 
@@ -135,10 +135,10 @@ fn write_marker(pins: &PinnedPaths, paths: &Paths, is_own: bool) -> io::Result<(
 
 fn disarm_removed(proposer: Proposer<'_>) {
     let cluster = proposer.cluster();
-    let is_left = |(id, kind): &&(u64, i32)| *kind == NOSPACE && cluster.removed.contains(id);
-    let left = cluster.alarms.iter().find(is_left).copied();
+    let is_orphaned = |(id, kind): &&(u64, i32)| *kind == NOSPACE && cluster.removed.contains(id);
+    let orphaned = cluster.alarms.iter().find(is_orphaned).copied();
     drop(cluster);
-    if let Some((id, _)) = left {
+    if let Some((id, _)) = orphaned {
         proposer.disarm_nospace(id);
     }
 }
@@ -191,7 +191,10 @@ mod tests {
         assert!(!countdown.poll_elapsed(now + DISARM_DELAY, false));
         assert!(!countdown.poll_elapsed(now + 2 * DISARM_DELAY, true));
         assert!(countdown.poll_elapsed(now + 3 * DISARM_DELAY, true));
-        assert!(!countdown.poll_elapsed(now + 3 * DISARM_DELAY, true), "one entry is enough");
+        assert!(
+            !countdown.poll_elapsed(now + 3 * DISARM_DELAY, true),
+            "the countdown fires only once"
+        );
     }
 
     #[test]

@@ -39,9 +39,9 @@ pub(crate) async fn run(
 
 fn check(metrics: &Metrics, raft: &RaftHandle, store: &Store) -> etched_storage::Result<()> {
     let mut offset = 0;
-    let mut pace = Throttle::new(&raft.status);
+    let mut throttle = Throttle::new(&raft.status);
     while !store.flush.is_stopping() {
-        pace.begin_slice();
+        throttle.begin_slice();
         let checked = store.storage.check_pages(offset, SLICE_BYTES)?;
         metrics.store_check_progress.set(checked.end as f64 / checked.length.max(1) as f64);
         if checked.end >= checked.length {
@@ -50,7 +50,7 @@ fn check(metrics: &Metrics, raft: &RaftHandle, store: &Store) -> etched_storage:
             break;
         }
         offset = checked.end;
-        std::thread::sleep(pace.next_delay(&raft.status).max(PAUSE_MIN));
+        std::thread::sleep(throttle.next_delay(&raft.status).max(PAUSE_MIN));
     }
     Ok(())
 }

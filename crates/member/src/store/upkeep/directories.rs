@@ -22,7 +22,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 const MISSES_MAX: u32 = 6;
 
 /// Checks the directories periodically, and returns the fatal error once the member must stop.
-pub(crate) async fn run(rounds: JobTicker, store: &Store, threads: &Threads) -> Fatal {
+pub(crate) async fn run(ticker: JobTicker, store: &Store, threads: &Threads) -> Fatal {
     // The files of a simulated member are not in the file system.
     #[cfg(any(test, feature = "testing"))]
     if threads.deferred.lock().is_some() {
@@ -34,7 +34,7 @@ pub(crate) async fn run(rounds: JobTicker, store: &Store, threads: &Threads) -> 
     let check =
         |(pins, files): &(PinnedPaths, NeededFiles)| pins.check().map(|()| files.find_missing());
     loop {
-        sleep_until(rounds.last_tick_within(INTERVAL)).await;
+        sleep_until(ticker.last_tick_within(INTERVAL)).await;
         let displaced = match on_thread(threads, &handles, check).await.unwrap_or(Ok(None)) {
             Err(displaced) => displaced,
             Ok(missing) => {

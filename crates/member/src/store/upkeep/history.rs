@@ -21,7 +21,7 @@ const GATE: Gate = Gate::CompactNearQuota;
 const STEPS: u64 = 8;
 /// For this long after a compaction, the store is assumed to be compacted regularly.
 const COMPACTED_RECENTLY: Duration = Duration::from_hours(24);
-const WHAT_TO_DO: &str = "set --auto-compaction-retention, for example to 8h, or regularly discard old revisions for \
+const COMPACTION_ADVICE: &str = "set --auto-compaction-retention, for example to 8h, or regularly discard old revisions for \
                           good with ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl compact REVISION";
 
 /// Decides when to warn.
@@ -50,17 +50,19 @@ impl Growth {
         if step(in_use) <= step(self.last.1) {
             return None;
         }
-        let (then, before) = std::mem::replace(&mut self.last, (now, in_use));
+        let (last_at, last_in_use) = std::mem::replace(&mut self.last, (now, in_use));
         if step(in_use) < 2 || self.compacted.is_some_and(|at| now < at + COMPACTED_RECENTLY) {
             return None;
         }
-        let parts = quota.saturating_sub(in_use) as f64 / (in_use - before) as f64;
-        Some(Duration::from_secs((now.duration_since(then).as_secs_f64() * parts) as u64))
+        let intervals_left = quota.saturating_sub(in_use) as f64 / (in_use - last_in_use) as f64;
+        Some(Duration::from_secs(
+            (now.duration_since(last_at).as_secs_f64() * intervals_left) as u64,
+        ))
     }
 }
 
 pub(crate) async fn run(
-    rounds: JobTicker,
+    ticker: JobTicker,
     config: &Config,
     store: &Store,
     reader: &Reader,
@@ -75,15 +77,15 @@ pub(crate) async fn run(
     }
     let mut schedule = Schedule::new(quota, config.max_request_bytes as u64);
     loop {
-        tokio::time::sleep_until(rounds.next_tick()).await;
+        tokio::time::sleep_until(ticker.next_tick()).await;
         let in_use = store.live_bytes();
         let compacted = reader.compact_revision();
-        if warns && let Some(left) = growth.warning(clock::now(), in_use, quota, compacted) {
+        if warns && let Some(time_left) = growth.warning(clock::now(), in_use, quota, compacted) {
             tracing::warn!(
                 "size-in-use-bytes" = in_use,
                 "quota-size-bytes" = quota,
-                "time-left" = ?left,
-                "what-to-do" = WHAT_TO_DO,
+                "time-left" = ?time_left,
+                "what-to-do" = COMPACTION_ADVICE,
                 "the database is not being compacted, and is growing towards its quota"
             );
         }
@@ -129,8 +131,8 @@ mod tests {
         let mut growth = Growth::new(start, 0, compact_revision(0));
         let warning = |minute| {
             let now = start + Duration::from_mins(minute);
-            let left = growth.warning(now, minute * 8, 800, compact_revision(minute))?;
-            Some((minute, left.as_secs().div_ceil(60)))
+            let time_left = growth.warning(now, minute * 8, 800, compact_revision(minute))?;
+            Some((minute, time_left.as_secs().div_ceil(60)))
         };
         (1..100).filter_map(warning).collect()
     }

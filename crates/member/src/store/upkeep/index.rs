@@ -65,7 +65,7 @@ fn due_job(
 }
 
 pub(crate) async fn run(
-    rounds: JobTicker,
+    ticker: JobTicker,
     store: &Arc<Store>,
     reader: &Reader,
     raft: &Arc<RaftHandle>,
@@ -73,7 +73,7 @@ pub(crate) async fn run(
 ) {
     let mut has_given_up = false;
     loop {
-        tokio::time::sleep_until(rounds.next_tick()).await;
+        tokio::time::sleep_until(ticker.next_tick()).await;
         // A compaction would make a new index stale at once.
         if store.flush.is_removing() || must_yield(store) {
             continue;
@@ -85,11 +85,11 @@ pub(crate) async fn run(
         let Some(job) = due_job(index, store_bytes, records, fits) else { continue };
         let reader = reader.clone();
         let raft = Arc::clone(raft);
-        let paced = move |store: &Arc<Store>| {
-            let mut pace = Throttle::new(&raft.status);
-            run_job(store, &reader, job, BLOCK_BYTES, &mut || pace.pause(&raft.status))
+        let throttled = move |store: &Arc<Store>| {
+            let mut throttle = Throttle::new(&raft.status);
+            run_job(store, &reader, job, BLOCK_BYTES, &mut || throttle.pause(&raft.status))
         };
-        match on_thread(threads, store, paced).await {
+        match on_thread(threads, store, throttled).await {
             Some(Ok(true)) => {
                 has_given_up = false;
                 tokio::time::sleep(SAVE_COOLDOWN).await;
@@ -166,9 +166,9 @@ pub(crate) fn run_job(
     let mut outcome = (job == Job::Save).then_some(Outcome::Saved);
     // The size of the first index is unknown, so a dry run measures it before anything is written.
     let is_first = store.storage.index_status().changed_bytes.is_none();
-    for writes in [false, true] {
-        if outcome == Some(Outcome::Saved) && (writes || is_first) {
-            outcome = Some(save(store, reader, &mut writer, block_bytes, writes, pause)?);
+    for should_write in [false, true] {
+        if outcome == Some(Outcome::Saved) && (should_write || is_first) {
+            outcome = Some(save(store, reader, &mut writer, block_bytes, should_write, pause)?);
         }
     }
     match outcome {
@@ -197,13 +197,13 @@ fn remove_stale(
     Ok(())
 }
 
-/// Saves the index. If `writes` is false, this is a dry run.
+/// Saves the index. If `should_write` is false, this is a dry run.
 fn save(
     store: &Store,
     reader: &Reader,
     writer: &mut IndexWriter<'_>,
     block_bytes: usize,
-    writes: bool,
+    should_write: bool,
     pause: &mut dyn FnMut(),
 ) -> Result<Outcome, Error> {
     let mut encoder = reader.encode_index(writer.begin());
@@ -217,13 +217,13 @@ fn save(
         }
         let step: u64 = blocks.iter().map(|block| block.len() as u64).sum();
         bytes += step;
-        let unwritten = if writes { step } else { bytes };
+        let unwritten = if should_write { step } else { bytes };
         let needed = step + unwritten + store.lease_reserve();
         let fits = store.storage.has_space_for(needed, etched_storage::Margin::Data)?;
         if bytes > bytes_max || !fits || !has_space_for(store, unwritten) {
             return Ok(Outcome::TooLarge);
         }
-        if writes {
+        if should_write {
             writer.add(&blocks)?;
             store.measure_file();
         }
@@ -262,8 +262,8 @@ mod tests {
 
     #[test]
     fn index_is_discarded_if_the_store_shrinks_or_space_is_short() {
-        let of = |bytes| due_job(changed(0), bytes, 1, |_| true);
-        assert_eq!([LARGE / 2, LARGE / 3].map(of), [None, Some(Job::Discard)]);
+        let job_for_size = |bytes| due_job(changed(0), bytes, 1, |_| true);
+        assert_eq!([LARGE / 2, LARGE / 3].map(job_for_size), [None, Some(Job::Discard)]);
         assert_eq!(due_job(changed(LARGE), LARGE, 1, |bytes| bytes == 0), Some(Job::Discard));
         assert_eq!(due_job(changed(0), LARGE, 1, |_| false), Some(Job::Discard));
         assert_eq!(due_job(NONE, LARGE, 1, |_| false), None);

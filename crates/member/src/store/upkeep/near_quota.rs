@@ -18,7 +18,7 @@ use super::alarm;
 /// The store is near its quota while the free quota is less than the quota divided by this value.
 const FREE_QUOTA_DIVISOR: u64 = 5;
 /// A step counts as ineffective if it frees less than the quota divided by this value.
-const LITTLE_DIVISOR: u64 = 100;
+const NEGLIGIBLE_QUOTA_DIVISOR: u64 = 100;
 /// Initial delay after a failed compaction, or after a round that did not clear NOSPACE. It doubles each time.
 const BACKOFF_MIN: Duration = Duration::from_secs(2);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
@@ -102,7 +102,7 @@ impl Schedule {
     /// Records a compaction step once its records are removed. `before` is the sample taken before the step.
     pub(super) fn record_step(&mut self, before: Sample, revision: i64, used_bytes: u64) {
         self.requested = revision;
-        let freed_little = before.used_bytes < used_bytes + self.quota / LITTLE_DIVISOR;
+        let freed_little = before.used_bytes < used_bytes + self.quota / NEGLIGIBLE_QUOTA_DIVISOR;
         let is_first_round = self.threshold == self.near_bytes;
         if freed_little && is_first_round && !self.is_full(before) {
             self.end_round(used_bytes);
@@ -126,7 +126,8 @@ impl Schedule {
 
     /// The size halfway between `used_bytes` and the quota, but at least a little above `used_bytes`.
     fn halfway(&self, used_bytes: u64) -> u64 {
-        let step = (self.quota.saturating_sub(used_bytes) / 2).max(self.quota / LITTLE_DIVISOR);
+        let step =
+            (self.quota.saturating_sub(used_bytes) / 2).max(self.quota / NEGLIGIBLE_QUOTA_DIVISOR);
         self.near_bytes.max(used_bytes + step)
     }
 }

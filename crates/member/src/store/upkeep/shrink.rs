@@ -80,7 +80,7 @@ impl Schedule {
 
 /// Runs automatic defragmentation. `rank` returns the number of members with an earlier time slot.
 pub(crate) async fn run(
-    rounds: JobTicker,
+    ticker: JobTicker,
     config: &Config,
     store: &Arc<Store>,
     reader: &Reader,
@@ -89,10 +89,10 @@ pub(crate) async fn run(
     defragment: impl AsyncFn() -> Result<(), Error>,
 ) {
     let mut schedule = Schedule::new();
-    let mut retry = BACKOFF_MIN;
+    let mut backoff = BACKOFF_MIN;
     let mut has_warned = false;
     while config.has(GATE) {
-        tokio::time::sleep_until(rounds.next_tick()).await;
+        tokio::time::sleep_until(ticker.next_tick()).await;
         // Wait for a compaction to finish, because the copy would otherwise include records that are about to be
         // removed.
         let before = sample(store, reader, rank());
@@ -117,7 +117,7 @@ pub(crate) async fn run(
                 if sample(store, reader, rank()).file_bytes + UNUSED_BYTES_MIN / 2
                     < before.file_bytes =>
             {
-                retry = BACKOFF_MIN;
+                backoff = BACKOFF_MIN;
                 continue;
             }
             // The copy freed little or nothing, so back off. On some file systems, a file takes much more space than
@@ -126,8 +126,8 @@ pub(crate) async fn run(
             Err(Error::Stopped) => return,
             Err(error) => tracing::warn!(error = %error, "failed to shrink the database file"),
         }
-        tokio::time::sleep(retry).await;
-        retry = BACKOFF_MAX.min(4 * retry);
+        tokio::time::sleep(backoff).await;
+        backoff = BACKOFF_MAX.min(4 * backoff);
     }
 }
 

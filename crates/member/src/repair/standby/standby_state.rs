@@ -38,7 +38,7 @@ pub trait StandbyHost {
     ///
     /// # Errors
     /// Fails if a port cannot be opened.
-    fn listen(&self, pages: Arc<StandbyEndpoints>) -> Result<(), StartError>;
+    fn listen(&self, endpoints: Arc<StandbyEndpoints>) -> Result<(), StartError>;
 
     /// Returns whether to stop waiting for the peers.
     fn should_stop(&self) -> bool;
@@ -73,7 +73,7 @@ pub(super) struct Wait {
 
 impl Step {
     /// Waits because a peer rejected the request with `refusal`, or because no peer can help.
-    pub(super) fn wait_for_peers(has: &str, refusal: Option<String>) -> Self {
+    pub(super) fn wait_for_peers(local_state: &str, refusal: Option<String>) -> Self {
         let advice = match refusal {
             Some(_) => "this member retries automatically. If the error persists, fix its cause",
             None => {
@@ -81,35 +81,35 @@ impl Step {
                  stop all members, and run etchedutl recover on their data directories"
             }
         };
-        let why = refusal.unwrap_or_else(|| {
+        let cause = refusal.unwrap_or_else(|| {
             "the other members have no quorum that can help this member".to_owned()
         });
         Self::Wait(Wait {
             reason: WaitReason::NeedsPeers,
-            local_state: has.to_owned(),
-            cause: why,
+            local_state: local_state.to_owned(),
+            cause,
             advice: advice.to_owned(),
         })
     }
 
     /// Waits because the peers have a different log history.
-    pub(super) fn wait_on_fork(config: &Config, survey: &Survey, has: &str) -> Self {
-        let why = DataFault::OtherHistory { history: LogHistory::default(), others: Vec::new() }
+    pub(super) fn wait_on_fork(config: &Config, survey: &Survey, local_state: &str) -> Self {
+        let cause = DataFault::OtherHistory { history: LogHistory::default(), others: Vec::new() }
             .to_string();
         let dir = config.data_dir.display();
-        let first =
+        let prerequisite =
             if survey.has_quorum() { "" } else { "start them until they have a quorum, and " };
         let advice = format!(
             "during a restore or a rollback, continue until it is complete on all members. Otherwise decide which \
-             side has the right data. If the others are right, {first}replace this member: \
+             side has the right data. If the others are right, {prerequisite}replace this member: \
              ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member remove ID, ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member add \
              NAME --peer-urls PEER_URL, move {dir} away, and start it with --initial-cluster-state existing. If this \
              one is right, stop all members, and run etchedutl recover on {dir}"
         );
         Self::Wait(Wait {
             reason: WaitReason::OtherHistory,
-            local_state: has.to_owned(),
-            cause: why,
+            local_state: local_state.to_owned(),
+            cause,
             advice,
         })
     }
@@ -122,7 +122,7 @@ pub(super) struct StandbyState<'r, D, M> {
     pub(super) files: &'r RepairFiles<D>,
     pub(super) host: &'r M,
     pub(super) endpoints: Arc<StandbyEndpoints>,
-    pub(super) finding: Option<DataFault>,
+    pub(super) fault: Option<DataFault>,
     pub(super) saved: Option<PeersFile>,
     pub(super) has_log: bool,
     pub(super) began: Instant,
@@ -142,20 +142,20 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
         config: &'r Config,
         secret: Option<&'r JoinSecret>,
         files: &'r RepairFiles<D>,
-        machine: &'r M,
-        finding: Option<DataFault>,
+        host: &'r M,
+        fault: Option<DataFault>,
     ) -> Result<Self, StartError> {
         let saved = files.peers();
         let has_log = etched_wal::exists(&files.disk, &files.paths.wal)?;
         if !has_log {
             refuse_misplaced_data(config, files, saved.as_ref())?;
-            if finding.is_none() && has_store_with_data(files, machine, saved.is_some()) {
+            if fault.is_none() && has_store_with_data(files, host, saved.is_some()) {
                 return Err(StartError::LogMissing { dir: files.paths.wal.clone() });
             }
         }
-        let mut others = survey::remote_peer_urls(config, saved.as_ref());
+        let mut peer_urls = survey::remote_peer_urls(config, saved.as_ref());
         // The status is public, so omit the detailed reason for the damage, which may contain a key.
-        let damage = match &finding {
+        let damage = match &fault {
             Some(DataFault::Damage(damage)) => {
                 tracing::error!(
                     kind = damage.kind.name(),
@@ -167,18 +167,18 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
                 }
                 Some(format!("it has damage of the kind {}", damage.kind.name()))
             }
-            Some(DataFault::FullDisk(found)) => {
-                let urls = found.members.iter().map(|member| member.peer_urls.clone());
-                others = urls.filter(|urls| *urls != config.advertise_peer_urls).collect();
+            Some(DataFault::FullDisk(full_disk)) => {
+                let urls = full_disk.members.iter().map(|member| member.peer_urls.clone());
+                peer_urls = urls.filter(|urls| *urls != config.advertise_peer_urls).collect();
                 Some("its disk is full".to_owned())
             }
             _ => has_log
                 .then(|| "its data is inconsistent with the data of the other members".to_owned()),
         };
-        if let Some(DataFault::OtherHistory { others: asked, .. }) = &finding
-            && !asked.is_empty()
+        if let Some(DataFault::OtherHistory { others: forked_urls, .. }) = &fault
+            && !forked_urls.is_empty()
         {
-            others.clone_from(asked);
+            peer_urls.clone_from(forked_urls);
         }
         let standby = Standby {
             damage,
@@ -187,19 +187,19 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
             log: None,
             peer_urls: known_urls(config, saved.as_ref()),
         };
-        let pages =
-            Arc::new(StandbyEndpoints::new(standby, finding.as_ref(), files.past_repairs()));
-        pages.set_free_bytes(files.free_bytes());
+        let endpoints =
+            Arc::new(StandbyEndpoints::new(standby, fault.as_ref(), files.past_repairs()));
+        endpoints.set_free_bytes(files.free_bytes());
         Ok(Self {
             config,
             secret,
             files,
-            host: machine,
-            endpoints: pages,
-            finding,
+            host,
+            endpoints,
+            fault,
             saved,
             has_log,
-            peer_urls: others,
+            peer_urls,
             began: clock::now(),
             failed_donors: Vec::new(),
             unusable_index: None,
@@ -216,7 +216,7 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
     /// Returns whether a start could succeed if the disk fault was transient.
     pub(super) fn may_have_healed(&self) -> bool {
         self.has_log
-            && matches!(self.finding, Some(DataFault::Damage(_)))
+            && matches!(self.fault, Some(DataFault::Damage(_)))
             && self.files.damage().is_none()
     }
 
@@ -231,7 +231,7 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
 
     /// Filters the responses of the unknown processes that contacted this member, keeping only those whose cluster has
     /// a member at the local URLs. The remaining processes are included in later surveys.
-    pub(super) fn keep_callers(&mut self, mut survey: Survey) -> Survey {
+    pub(super) fn keep_known_callers(&mut self, mut survey: Survey) -> Survey {
         for (urls, status) in survey.0.split_off(self.peer_urls.len()) {
             if let Ok(Status::Running(view)) = &status
                 && survey::find_by_urls(&view.members, &self.config.advertise_peer_urls).is_some()
@@ -252,11 +252,11 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
                 log => log?,
             };
             let saved = self.saved.as_ref().filter(|saved| saved.member_id == log.caller.member_id);
-            let mut history = match &self.finding {
+            let mut history = match &self.fault {
                 Some(DataFault::OtherHistory { history, .. }) => history.clone(),
                 _ => log.history(saved.map(|saved| saved.history.clone()).unwrap_or_default()),
             };
-            if history.restored.is_some() && matches!(self.finding, Some(DataFault::Damage(_))) {
+            if history.restored.is_some() && matches!(self.fault, Some(DataFault::Damage(_))) {
                 // Use the saved origin, because the damaged store no longer shows which snapshot it was restored from.
                 history.origin = saved.and_then(|saved| saved.history.origin);
             }
@@ -271,7 +271,7 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
         let own = self
             .saved
             .as_ref()
-            .and_then(|saved| saved.members.iter().find(|of| of.id == saved.member_id));
+            .and_then(|saved| saved.members.iter().find(|member| member.id == saved.member_id));
         own.map_or(&self.config.advertise_peer_urls, |own| &own.peer_urls)
     }
 
@@ -310,18 +310,18 @@ fn refuse_misplaced_data<D: Disk>(
     if config.initial_cluster_state == ClusterState::New {
         etched_datadir::data_below::check(disk, dir)?;
     }
-    let last = saved.map(|saved| Paths::below(dir, saved.wal_dir.clone()).wal);
+    let wal_dir = saved.map(|saved| Paths::below(dir, saved.wal_dir.clone()).wal);
     // A restore without `--wal-dir` puts the WAL in the default directory.
     let default = Paths::below(dir, None).wal;
-    match last
+    match wal_dir
         .into_iter()
         .chain([default])
-        .find(|last| etched_wal::exists(disk, last).unwrap_or(false))
+        .find(|wal_dir| etched_wal::exists(disk, wal_dir).unwrap_or(false))
     {
-        Some(last) => Err(StartError::Bootstrap(format!(
+        Some(wal_dir) => Err(StartError::Bootstrap(format!(
             "there is no write-ahead log in {}, but this member has one in {1}: start it with --wal-dir {1}",
             files.paths.wal.display(),
-            last.display()
+            wal_dir.display()
         ))),
         None => Ok(()),
     }
@@ -331,14 +331,13 @@ fn refuse_misplaced_data<D: Disk>(
 /// cannot be opened counts as non-empty if `has_run` is set.
 fn has_store_with_data<D: Disk>(
     files: &RepairFiles<D>,
-    machine: &impl StandbyHost,
+    host: &impl StandbyHost,
     has_run: bool,
 ) -> bool {
     let store = &files.paths.store;
     let options = Options { create: false, has_log: true, ..Options::default() };
     files.disk.open(store, OpenMode::Read).is_ok()
-        && machine.open_store()(store, options)
-            .map_or(has_run, |(_, found)| found.applied.index > 0)
+        && host.open_store()(store, options).map_or(has_run, |(_, opened)| opened.applied.index > 0)
 }
 
 pub(super) fn io(action: &str) -> impl FnOnce(std::io::Error) -> StartError {

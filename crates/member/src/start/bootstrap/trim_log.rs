@@ -25,43 +25,48 @@ use etched_wal::{Entry, EntryId, EntryKind};
 /// An entry longer than this cannot be one that sets the cluster version.
 const BYTES_MAX: usize = 64;
 
-/// Removes all entries up to and including the last entry that a new member could not apply. `follows` identifies the
-/// entry that precedes `entries`, and `applied` is the store's applied index.
+/// Removes all entries up to and including the last entry that a new member could not apply. `prev_entry` identifies
+/// the entry that precedes `entries`, and `applied` is the store's applied index.
 pub(super) fn trim_incompatible_entries(
     entries: &mut Vec<Entry>,
-    follows: &mut EntryId,
+    prev_entry: &mut EntryId,
     applied: u64,
 ) {
-    let passed = &entries[..entries.partition_point(|entry| entry.index <= applied)];
-    let last = last_above_cluster_version(passed).max(passed.iter().rposition(is_legacy_request));
-    if let Some(place) = last.max(second_learner(passed)) {
-        let last = entries.drain(..=place).next_back().expect("the range has an entry");
-        *follows = EntryId { index: last.index, term: last.term };
+    let applied_entries = &entries[..entries.partition_point(|entry| entry.index <= applied)];
+    let last = last_above_cluster_version(applied_entries)
+        .max(applied_entries.iter().rposition(is_legacy_request));
+    if let Some(position) = last.max(second_learner(applied_entries)) {
+        let last = entries.drain(..=position).next_back().expect("the range has an entry");
+        *prev_entry = EntryId { index: last.index, term: last.term };
     }
 }
 
 /// Returns the position of the last entry that set a version above the current cluster version.
-fn last_above_cluster_version(passed: &[Entry]) -> Option<usize> {
-    let set = passed
+fn last_above_cluster_version(applied_entries: &[Entry]) -> Option<usize> {
+    let versions = applied_entries
         .iter()
         .enumerate()
-        .filter_map(|(place, entry)| Some((place, version_set_by(entry)?)));
-    let set: Vec<(usize, Version)> = set.collect();
-    let now = OWN.min(set.last()?.1);
-    set.iter().rfind(|(_, version)| *version > now).map(|(place, _)| *place)
+        .filter_map(|(position, entry)| Some((position, version_set_by(entry)?)));
+    let versions: Vec<(usize, Version)> = versions.collect();
+    let current = OWN.min(versions.last()?.1);
+    versions.iter().rfind(|(_, version)| *version > current).map(|(position, _)| *position)
 }
 
 /// Returns the position of the first entry that adds a learner while another one exists. Returns `None` if the log does
 /// not start at index 1, because a new member then gets a snapshot anyway.
-fn second_learner(passed: &[Entry]) -> Option<usize> {
-    if passed.first()?.index != 1 {
+fn second_learner(applied_entries: &[Entry]) -> Option<usize> {
+    if applied_entries.first()?.index != 1 {
         return None;
     }
     let mut cluster = Cluster::default();
-    for (place, entry) in passed.iter().enumerate().filter(|(_, it)| it.kind != EntryKind::Normal) {
+    for (position, entry) in
+        applied_entries.iter().enumerate().filter(|(_, entry)| entry.kind != EntryKind::Normal)
+    {
         match cluster.validate(&conf_change::decode(entry).ok()?, 1) {
             Ok(change) => drop(cluster.change_members(change)),
-            Err(ConfChangeError::Refused(MembershipError::TooManyLearners)) => return Some(place),
+            Err(ConfChangeError::Refused(MembershipError::TooManyLearners)) => {
+                return Some(position);
+            }
             Err(_) => {}
         }
     }
@@ -97,38 +102,44 @@ mod tests {
     use super::*;
 
     /// Stands for a request of the old API, as written by etcd 3.5.
-    const OLD: &str = "old";
+    const V2_REQUEST: &str = "old";
 
     /// Returns the indexes that remain after trimming entries that set these versions. An empty version stands for a
     /// Put.
-    fn left(versions: &[&str], applied: u64) -> ((u64, u64), Vec<u64>) {
+    fn trim(versions: &[&str], applied: u64) -> ((u64, u64), Vec<u64>) {
         let entry = |(version, index): (&&str, u64)| {
             let set = ClusterVersionSetRequest { ver: (*version).to_owned() };
             let data = match *version {
                 "" => encode_message(u64::MAX, RequestKind::Put, &PutRequest::default()),
-                OLD => b"\x08\x85\x01\x12\x03PUT\x1a\x0a/0/version\x22\x053.5.0\x28\0"[..].into(),
+                V2_REQUEST => {
+                    b"\x08\x85\x01\x12\x03PUT\x1a\x0a/0/version\x22\x053.5.0\x28\0"[..].into()
+                }
                 _ => encode_message(u64::MAX, RequestKind::ClusterVersionSet, &set),
             };
             Entry { term: 2, index, kind: EntryKind::Normal, data }
         };
         let mut entries: Vec<Entry> = versions.iter().zip(1..).map(entry).collect();
-        let mut follows = EntryId::default();
-        trim_incompatible_entries(&mut entries, &mut follows, applied);
-        ((follows.index, follows.term), entries.iter().map(|entry| entry.index).collect())
+        let mut prev_entry = EntryId::default();
+        trim_incompatible_entries(&mut entries, &mut prev_entry, applied);
+        ((prev_entry.index, prev_entry.term), entries.iter().map(|entry| entry.index).collect())
     }
 
     #[test]
     fn log_is_trimmed_through_the_last_version_above_the_cluster_version() {
-        assert_eq!(left(&["", "3.6.0", "", "3.7.0", ""], 5), ((0, 0), vec![1, 2, 3, 4, 5]));
-        assert_eq!(left(&["", "3.8.0", "", "3.7.0", ""], 5), ((2, 2), vec![3, 4, 5]));
-        assert_eq!(left(&["3.7.0", "", "3.6.0", ""], 4), ((1, 2), vec![2, 3, 4]));
-        assert_eq!(left(&["", "3.8.0"], 2), ((2, 2), vec![]), "converted, and never set again");
+        assert_eq!(trim(&["", "3.6.0", "", "3.7.0", ""], 5), ((0, 0), vec![1, 2, 3, 4, 5]));
+        assert_eq!(trim(&["", "3.8.0", "", "3.7.0", ""], 5), ((2, 2), vec![3, 4, 5]));
+        assert_eq!(trim(&["3.7.0", "", "3.6.0", ""], 4), ((1, 2), vec![2, 3, 4]));
+        assert_eq!(
+            trim(&["", "3.8.0"], 2),
+            ((2, 2), vec![]),
+            "the version was not set again after conversion"
+        );
     }
 
     #[test]
     fn log_is_trimmed_through_the_last_v2_request() {
-        assert_eq!(left(&["", OLD, "", OLD, ""], 5), ((4, 2), vec![5]));
-        assert_eq!(left(&[OLD, "3.8.0", "3.7.0", ""], 4), ((2, 2), vec![3, 4]));
+        assert_eq!(trim(&["", V2_REQUEST, "", V2_REQUEST, ""], 5), ((4, 2), vec![5]));
+        assert_eq!(trim(&[V2_REQUEST, "3.8.0", "3.7.0", ""], 4), ((2, 2), vec![3, 4]));
     }
 
     #[test]
@@ -140,7 +151,7 @@ mod tests {
         };
         let promote = || change(AddNode, 1, conf_change::promotion_context(1));
         let remove = change(RemoveNode, 1, "".into());
-        for (case, second, third, applied, wanted) in [
+        for (case, second, third, applied, expected) in [
             ("two at once", add(2, "b"), promote(), 3, 2),
             ("not applied", add(2, "b"), promote(), 1, 0),
             ("after a promotion", promote(), add(2, "b"), 3, 0),
@@ -150,15 +161,15 @@ mod tests {
             let entry = |(data, index)| Entry { term: 2, index, kind: EntryKind::ConfChange, data };
             let mut entries: Vec<Entry> =
                 [add(1, "a"), second, third].into_iter().zip(1..).map(entry).collect();
-            let mut follows = EntryId::default();
-            trim_incompatible_entries(&mut entries, &mut follows, applied);
-            assert_eq!(follows.index, wanted, "{case}");
+            let mut prev_entry = EntryId::default();
+            trim_incompatible_entries(&mut entries, &mut prev_entry, applied);
+            assert_eq!(prev_entry.index, expected, "{case}");
         }
     }
 
     #[test]
     fn unapplied_entries_are_not_trimmed() {
-        assert_eq!(left(&["3.7.0", "", "3.6.0"], 2), ((0, 0), vec![1, 2, 3]));
-        assert_eq!(left(&["", OLD], 1), ((0, 0), vec![1, 2]));
+        assert_eq!(trim(&["3.7.0", "", "3.6.0"], 2), ((0, 0), vec![1, 2, 3]));
+        assert_eq!(trim(&["", V2_REQUEST], 1), ((0, 0), vec![1, 2]));
     }
 }
