@@ -71,7 +71,7 @@ struct State {
     store_operations: u64,
     read_only: bool,
     /// If a sync failure is scheduled, the number of syncs that succeed before it.
-    good_syncs: Option<u64>,
+    syncs_until_failure: Option<u64>,
 }
 
 impl SimDisk {
@@ -173,13 +173,13 @@ impl SimDisk {
     /// Lets `syncs` more file syncs succeed, and fails the next one with EIO. The data that the failed sync should have
     /// persisted are lost at the next power cut, even if a later sync succeeds.
     pub fn fail_sync_after(&self, syncs: u64) {
-        self.state().good_syncs = Some(syncs);
+        self.state().syncs_until_failure = Some(syncs);
     }
 
     /// Returns whether a scheduled sync failure is still pending.
     #[must_use]
     pub fn will_fail_sync(&self) -> bool {
-        self.state().good_syncs.is_some()
+        self.state().syncs_until_failure.is_some()
     }
 
     /// The contents of a file.
@@ -229,9 +229,9 @@ impl SimDisk {
         let mut state = self.state();
         state.check_alive(state.boot)?;
         state.begin()?;
-        let done = step(&mut state)?;
+        let result = step(&mut state)?;
         state.end()?;
-        Ok(done)
+        Ok(result)
     }
 }
 
@@ -252,11 +252,11 @@ impl State {
     /// Finishes an operation. If the scheduled crash interrupts this operation, the caller receives an error even if
     /// the operation took effect.
     fn end(&mut self) -> io::Result<()> {
-        self.crashed = self.crash_is_now();
+        self.crashed = self.is_crash_due();
         self.check_alive(self.boot)
     }
 
-    fn crash_is_now(&self) -> bool {
+    fn is_crash_due(&self) -> bool {
         self.crash_at.is_some_and(|at| self.operations > at)
     }
 
@@ -344,7 +344,7 @@ impl Disk for SimDisk {
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.change(|state| {
             // A sync interrupted by the crash guarantees nothing.
-            if state.crash_is_now() { Ok(()) } else { state.tree.sync_dir(dir) }
+            if state.is_crash_due() { Ok(()) } else { state.tree.sync_dir(dir) }
         })
     }
 }
@@ -432,8 +432,8 @@ impl DiskFile for SimFile {
                 let new = blocks_of(offset, bytes.len())
                     .filter(|block| !file.blocks.contains(block))
                     .count();
-                let taken = (file.blocks.len() + new) as u64 * BLOCK_BYTES;
-                if new > 0 && taken + state.hidden_usage > size {
+                let used_bytes = (file.blocks.len() + new) as u64 * BLOCK_BYTES;
+                if new > 0 && used_bytes + state.hidden_usage > size {
                     return Err(io::Error::from_raw_os_error(ENOSPC));
                 }
             }
@@ -444,9 +444,10 @@ impl DiskFile for SimFile {
 
     fn sync_data(&self) -> io::Result<()> {
         self.change(|state| {
-            let fails = state.good_syncs == Some(0);
-            state.good_syncs = state.good_syncs.and_then(|left| left.checked_sub(1));
-            let crash = state.crash_is_now();
+            let fails = state.syncs_until_failure == Some(0);
+            state.syncs_until_failure =
+                state.syncs_until_failure.and_then(|left| left.checked_sub(1));
+            let crash = state.is_crash_due();
             let file = state.tree.file(self.id);
             if fails {
                 file.fail_sync();

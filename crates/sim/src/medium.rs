@@ -14,7 +14,7 @@ use crate::disk::StoreVolume;
 use crate::{SimDisk, SimFile};
 
 /// The path of a member's database file.
-const MAIN: &str = "/data/member/snap/db";
+const STORE_PATH: &str = "/data/member/snap/db";
 
 /// A database file on the simulated disk.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl SimDisk {
 impl SimMedium {
     /// Creates the medium for a member whose data directory is `/data`.
     pub fn new(disk: &SimDisk) -> Self {
-        Self::at(disk, Path::new(MAIN))
+        Self::at(disk, Path::new(STORE_PATH))
     }
 
     /// Creates the medium for the database file at `main`.
@@ -58,7 +58,7 @@ impl SimMedium {
     }
 
     fn sync_directory(&self) -> io::Result<()> {
-        self.disk.sync_dir(self.main.parent().expect("the file lies in a folder"))
+        self.disk.sync_dir(self.main.parent().expect("the store path has a parent directory"))
     }
 }
 
@@ -113,15 +113,15 @@ impl Medium for SimMedium {
 
     fn space(&self) -> io::Result<DiskSpace> {
         let file = || self.disk.open(&self.main, OpenMode::Write);
-        let (available, taken, total) = match self.disk.store_volume() {
+        let (available, used, total) = match self.disk.store_volume() {
             StoreVolume::Unlimited => (1 << 40, 1 << 30, 1 << 40),
             StoreVolume::FixedFree(left) => (left, file()?.size()?, 1 << 40),
             StoreVolume::Size(size) => {
-                let taken = file()?.allocated_bytes()?;
-                (size.saturating_sub(taken), taken, size)
+                let used = file()?.allocated_bytes()?;
+                (size.saturating_sub(used), used, size)
             }
         };
-        Ok(DiskSpace { available, used: taken, total })
+        Ok(DiskSpace { available, used, total })
     }
 }
 

@@ -52,9 +52,9 @@ pub struct Network<S> {
 
 impl<S: Clone> Network<S> {
     /// Creates a network with no messages in flight.
-    pub const fn new(weather: FaultRates) -> Self {
+    pub const fn new(fault_rates: FaultRates) -> Self {
         Self {
-            faults: weather,
+            faults: fault_rates,
             in_flight: BTreeMap::new(),
             sent: 0,
             blocked_links: BTreeSet::new(),
@@ -70,33 +70,33 @@ impl<S: Clone> Network<S> {
         extra_delay: u64,
         rng: &mut Rng,
     ) -> Option<u64> {
-        let FaultRates { loss, duplicate: twice, delay, late } = self.faults;
+        let FaultRates { loss, duplicate, delay, late } = self.faults;
         if rng.chance(loss) {
             return None;
         }
-        let copies = 1 + usize::from(may_be_duplicated(&packet.message) && rng.chance(twice));
-        let mut last = step;
+        let copies = 1 + usize::from(may_be_duplicated(&packet.message) && rng.chance(duplicate));
+        let mut last_arrival = step;
         for _ in 0..copies {
             let mut latency = 1 + rng.below_u64(delay + 1);
             if rng.chance(late) {
                 latency *= 10;
             }
             self.sent += 1;
-            let arrives = step + extra_delay + latency;
-            self.in_flight.insert((arrives, self.sent), packet.clone());
-            last = last.max(arrives);
+            let arrival_step = step + extra_delay + latency;
+            self.in_flight.insert((arrival_step, self.sent), packet.clone());
+            last_arrival = last_arrival.max(arrival_step);
         }
-        Some(last)
+        Some(last_arrival)
     }
 
     /// Removes and returns the packets that have arrived by `step`.
     pub fn arrived(&mut self, step: u64) -> Vec<Packet<S>> {
         let later = self.in_flight.split_off(&(step + 1, 0));
         let due = std::mem::replace(&mut self.in_flight, later);
-        let cut = &self.blocked_links;
-        let passes =
-            |packet: &Packet<S>| !cut.contains(&(packet.message.from(), packet.message.to()));
-        due.into_values().filter(passes).collect()
+        let blocked = &self.blocked_links;
+        let is_deliverable =
+            |packet: &Packet<S>| !blocked.contains(&(packet.message.from(), packet.message.to()));
+        due.into_values().filter(is_deliverable).collect()
     }
 
     /// Delivers a packet that has already arrived once more, at `step`.
@@ -106,8 +106,8 @@ impl<S: Clone> Network<S> {
     }
 
     /// Returns whether two members can reach each other in both directions.
-    pub fn is_connected(&self, one: u64, other: u64) -> bool {
-        !self.blocked_links.contains(&(one, other)) && !self.blocked_links.contains(&(other, one))
+    pub fn is_connected(&self, from: u64, to: u64) -> bool {
+        !self.blocked_links.contains(&(from, to)) && !self.blocked_links.contains(&(to, from))
     }
 
     /// Drops all messages in flight, and ends a partition.
@@ -124,23 +124,23 @@ impl<S: Clone> Network<S> {
     /// Replaces the current network partition with a new, randomly chosen partition.
     pub fn partition(&mut self, ids: &[u64], rng: &mut Rng) {
         self.blocked_links.clear();
-        let one = rng.pick(ids);
+        let victim = rng.pick(ids);
         let side: BTreeSet<u64> = ids.iter().copied().filter(|_| rng.chance(50)).collect();
         let shape = rng.below_u64(6);
-        for (place, &from) in ids.iter().enumerate() {
+        for (position, &from) in ids.iter().enumerate() {
             for &to in ids.iter().filter(|to| **to != from) {
                 let is_cut = match shape {
                     // The members are split into two groups.
                     0 => side.contains(&from) != side.contains(&to),
                     // One member is isolated.
-                    1 => from == one || to == one,
+                    1 => from == victim || to == victim,
                     // One member can only send, or only receive.
-                    2 => to == one,
-                    3 => from == one,
+                    2 => to == victim,
+                    3 => from == victim,
                     // Random links are cut.
                     4 => rng.chance(40),
                     // Each member can send only to the next one in a ring.
-                    _ => ids[(place + 1) % ids.len()] != to,
+                    _ => ids[(position + 1) % ids.len()] != to,
                 };
                 if is_cut {
                     self.blocked_links.insert((from, to));

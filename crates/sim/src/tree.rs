@@ -184,14 +184,14 @@ impl Tree {
     /// Returns whether any directory links to `id`.
     pub(crate) fn is_linked(&self, id: Id) -> bool {
         self.nodes.values().any(|node| match node {
-            Node::Dir(dir) => dir.names.values().any(|named| *named == id),
+            Node::Dir(dir) => dir.names.values().any(|linked| *linked == id),
             Node::File(_) => false,
         })
     }
 
     /// Returns the space occupied by all files that are still linked in a directory.
     pub(crate) fn reserved_bytes(&self) -> u64 {
-        let named = self.nodes.values().filter_map(|node| match node {
+        let linked_ids = self.nodes.values().filter_map(|node| match node {
             Node::Dir(dir) => Some(dir.names.values()),
             Node::File(_) => None,
         });
@@ -200,7 +200,7 @@ impl Tree {
             Node::Dir(_) => 0,
         };
         // Count a file with several hard links only once.
-        let files: BTreeSet<&Id> = named.flatten().collect();
+        let files: BTreeSet<&Id> = linked_ids.flatten().collect();
         files.into_iter().map(size).sum()
     }
 

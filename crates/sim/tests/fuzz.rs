@@ -42,12 +42,12 @@ fn fuzzed_segments_open_for_good_or_not_at_all() {
         .bytes_max(8192)
         .memory(4 << 20, 64)
         .run(|input| {
-            let Some((which, bytes)) = input.split_first() else { return 0 };
+            let Some((selector, bytes)) = input.split_first() else { return 0 };
             let disk = SimDisk::new();
             for dir in ["/data", DIR] {
                 disk.create_dir(Path::new(dir)).unwrap();
             }
-            match which % 4 {
+            match selector % 4 {
                 0 => disk.put(Path::new(FIRST), bytes).unwrap(),
                 1 => {
                     disk.put(Path::new(FIRST), &first).unwrap();
@@ -59,21 +59,24 @@ fn fuzzed_segments_open_for_good_or_not_at_all() {
                 }
             }
             let _ = etched_wal::valid_snapshots(&disk, Path::new(DIR));
-            let told = etched_wal::read(&disk, Path::new(DIR), &SnapshotMark::default(), 0);
+            let read_only = etched_wal::read(&disk, Path::new(DIR), &SnapshotMark::default(), 0);
             let contents = match open(&disk) {
                 Ok(contents) => contents,
                 Err(error) => return outcome(&error.to_string()),
             };
-            let told = told.expect("what opens can be read without a change");
-            assert_eq!((&told.entries, told.hard_state), (&contents.entries, contents.hard_state));
-            let again = open(&disk).expect("what opened once opens again");
-            assert_eq!(again.repair, None, "repaired once");
+            let read_only = read_only.expect("a WAL that opens is also readable in read-only mode");
             assert_eq!(
-                (&again.entries, again.hard_state),
+                (&read_only.entries, read_only.hard_state),
                 (&contents.entries, contents.hard_state)
             );
-            let at = SnapshotMark::default();
-            let (mut wal, _) = Wal::open(disk.clone(), Path::new(DIR), &at, &options()).unwrap();
+            let reopened = open(&disk).expect("the WAL reopens");
+            assert_eq!(reopened.repair, None, "the second open needs no repair");
+            assert_eq!(
+                (&reopened.entries, reopened.hard_state),
+                (&contents.entries, contents.hard_state)
+            );
+            let mark = SnapshotMark::default();
+            let (mut wal, _) = Wal::open(disk.clone(), Path::new(DIR), &mark, &options()).unwrap();
             let last = contents.entries.last().map_or((0, 1), |entry| (entry.index, entry.term));
             let index = last.0 + 1;
             let term = contents.hard_state.term.max(last.1);

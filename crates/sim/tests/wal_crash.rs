@@ -42,13 +42,13 @@ struct Model {
 
 /// The state that results from replaying the records.
 #[derive(Debug, Clone, Default, PartialEq)]
-struct Sum {
+struct LogState {
     entries: Vec<Entry>,
     state: HardState,
     marks: Vec<u64>,
 }
 
-impl Sum {
+impl LogState {
     fn add(&mut self, record: &Record) {
         match record {
             Record::Entry(entry) => {
@@ -81,26 +81,27 @@ impl Sum {
 }
 
 impl Model {
-    fn sum(&self, records: usize) -> Sum {
-        let mut sum = Sum::default();
+    fn sum(&self, records: usize) -> LogState {
+        let mut sum = LogState::default();
         self.records[..records].iter().for_each(|record| sum.add(record));
         sum
     }
 
-    fn all(&self) -> Sum {
+    fn all(&self) -> LogState {
         self.sum(self.records.len())
     }
 
     /// Checks the recovered contents against the model, and resets the model to them.
-    fn check_recovered(&mut self, at: &SnapshotMark, contents: &Contents) -> Result<(), String> {
+    fn check_recovered(&mut self, mark: &SnapshotMark, contents: &Contents) -> Result<(), String> {
         let mut sum = self.sum(self.durable);
         for kept in self.durable..=self.records.len() {
             if kept > self.durable {
                 sum.add(&self.records[kept - 1]);
             }
-            let behind = sum.entries.get(at.index as usize..).unwrap_or_default();
-            let newest = sum.newest_valid_mark() == at.index;
-            if newest && behind == contents.entries && sum.state == contents.hard_state {
+            let entries_after_mark = sum.entries.get(mark.index as usize..).unwrap_or_default();
+            let newest = sum.newest_valid_mark() == mark.index;
+            if newest && entries_after_mark == contents.entries && sum.state == contents.hard_state
+            {
                 self.records.truncate(kept);
                 self.durable = kept;
                 return Ok(());
@@ -125,10 +126,10 @@ fn random_data(rng: &mut Rng) -> Bytes {
 /// Makes one random call to the WAL. The records are added to the model before the call, and are marked as durable only
 /// after the call succeeds.
 fn random_step(rng: &mut Rng, wal: &mut Wal<SimDisk>, model: &mut Model) -> Result<(), ()> {
-    let now = model.all();
-    if rng.chance(12) && now.state.commit > 0 {
-        let index = now.state.commit - rng.below_u64(now.state.commit.min(3));
-        let mark = now.mark(index);
+    let current = model.all();
+    if rng.chance(12) && current.state.commit > 0 {
+        let index = current.state.commit - rng.below_u64(current.state.commit.min(3));
+        let mark = current.mark(index);
         model.records.push(Record::Mark(mark.clone()));
         wal.save_snapshot(&mark).map_err(drop)?;
         model.durable = model.records.len();
@@ -137,11 +138,11 @@ fn random_step(rng: &mut Rng, wal: &mut Wal<SimDisk>, model: &mut Model) -> Resu
         }
         return Ok(());
     }
-    let mut state = now.state;
+    let mut state = current.state;
     let mut entries = Vec::new();
-    let mut next = now.last_index() + 1;
+    let mut next = current.last_index() + 1;
     // A torn write may have kept an entry of a new term, and lost the hard state that followed it.
-    state.term = state.term.max(now.entries.last().map_or(1, |entry| entry.term));
+    state.term = state.term.max(current.entries.last().map_or(1, |entry| entry.term));
     if rng.chance(10) {
         // A new leader replaces what was not committed.
         state.term += 1;
@@ -156,10 +157,10 @@ fn random_step(rng: &mut Rng, wal: &mut Wal<SimDisk>, model: &mut Model) -> Resu
         entries.push(Entry { term: state.term, index, kind, data });
     }
     // As on a follower, the commit index may cover the entries that arrive with it.
-    let last = if count > 0 { next + count - 1 } else { now.last_index() };
+    let last = if count > 0 { next + count - 1 } else { current.last_index() };
     state.commit += rng.below_u64(last.saturating_sub(state.commit) + 1);
     let synced = !entries.is_empty()
-        || (state.term, state.vote) != (now.state.term, now.state.vote)
+        || (state.term, state.vote) != (current.state.term, current.state.vote)
         || rng.chance(10);
     model.records.extend(entries.iter().cloned().map(Record::Entry));
     model.records.push(Record::State(state));
@@ -175,16 +176,17 @@ fn start(disk: &SimDisk, model: &mut Model) -> Result<Wal<SimDisk>, etched_wal::
     let dir = Path::new(DIR);
     disk.create_parent();
     if !exists(disk, dir)? {
-        assert_eq!(model.durable, 0, "the whole log is gone");
+        assert_eq!(model.durable, 0, "the WAL with durable records was lost");
         model.records.clear();
         let wal = Wal::create(disk.clone(), dir, METADATA, &options(model))?;
         return Ok(wal);
     }
     let marks = etched_wal::valid_snapshots(disk, dir)?;
-    let at = marks.iter().max_by_key(|mark| mark.index).expect("a log has a mark").clone();
-    let (wal, contents) = Wal::open(disk.clone(), dir, &at, &options(model))?;
+    let snapshot =
+        marks.iter().max_by_key(|mark| mark.index).expect("the WAL has a snapshot record").clone();
+    let (wal, contents) = Wal::open(disk.clone(), dir, &snapshot, &options(model))?;
     assert_eq!(contents.metadata, METADATA);
-    model.check_recovered(&at, &contents).unwrap_or_else(|error| panic!("{error}"));
+    model.check_recovered(&snapshot, &contents).unwrap_or_else(|error| panic!("{error}"));
     Ok(wal)
 }
 
@@ -231,7 +233,7 @@ fn crash_at_any_step_keeps_durable_records_and_adds_none() {
         run(&mut Rng::new(script_seed), &disk, &mut Model::default(), 30);
         disk.operations()
     };
-    assert!(total > 60, "the script does little: {total} operations");
+    assert!(total > 60, "the script is too short: {total} operations");
     let mut losses = vec![Loss::Process, Loss::Unsynced];
     losses.extend((0..12).map(Loss::Torn));
     for step in 0..total {
@@ -285,7 +287,7 @@ fn same_seed_gives_the_same_run() {
 /// acting on them.
 #[test]
 fn unsynced_records_survive_power_loss_after_make_durable() {
-    let found = |is_made_durable: bool| {
+    let newest_mark_after_power_loss = |is_made_durable: bool| {
         let disk = SimDisk::new();
         let dir = Path::new(DIR);
         disk.create_parent();
@@ -310,6 +312,6 @@ fn unsynced_records_survive_power_loss_after_make_durable() {
         disk.restart(Loss::Unsynced);
         newest(&disk)
     };
-    assert_eq!(found(false), Some(0));
-    assert_eq!(found(true), Some(7));
+    assert_eq!(newest_mark_after_power_loss(false), Some(0));
+    assert_eq!(newest_mark_after_power_loss(true), Some(7));
 }

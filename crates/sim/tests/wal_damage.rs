@@ -19,34 +19,34 @@ fn used(bytes: &[u8]) -> usize {
 #[test]
 fn flipped_bit_is_never_read_as_data() {
     let disk = SimDisk::new();
-    let whole = small_log(&disk);
+    let intact = small_log(&disk);
     let paths = segments(&disk);
     let originals: Vec<_> = paths.iter().map(|path| disk.read(path).unwrap()).collect();
-    let mut refused = 0;
+    let mut rejected = 0;
     let mut repaired = 0;
-    let mut unharmed = 0;
+    let mut undetected = 0;
     for (path, original) in paths.iter().zip(&originals) {
-        for at in 0..used(original) {
-            for flip in (0..8).map(|bit| 1 << bit).chain([0xff, original[at]]) {
+        for offset in 0..used(original) {
+            for flip in (0..8).map(|bit| 1 << bit).chain([0xff, original[offset]]) {
                 if flip == 0 {
                     continue;
                 }
                 let mut bytes = original.clone();
-                bytes[at] ^= flip;
+                bytes[offset] ^= flip;
                 disk.put(path, &bytes).unwrap();
-                let case = format!("{} byte {at} flip {flip:#04x}", path.display());
+                let case = format!("{} byte {offset} flip {flip:#04x}", path.display());
                 match open(&disk) {
                     Err(error) => {
                         assert!(error.to_string().contains(".wal"), "{case}: {error}");
-                        refused += 1;
+                        rejected += 1;
                     }
-                    Ok(contents) if contents == whole => unharmed += 1,
+                    Ok(contents) if contents == intact => undetected += 1,
                     Ok(contents) => {
                         // Entries may be lost only from the damage onwards, and only in the last segment. The
                         // second-to-last write must survive, because the existence of the last write proves that the
                         // earlier one was synced.
                         let kept = contents.entries.len();
-                        assert_eq!(contents.entries, whole.entries[..kept], "{case}");
+                        assert_eq!(contents.entries, intact.entries[..kept], "{case}");
                         assert!(kept >= 7 && *path == paths[1], "{case}: {contents:?}");
                         repaired += 1;
                     }
@@ -57,8 +57,8 @@ fn flipped_bit_is_never_read_as_data() {
             }
         }
     }
-    assert_eq!(unharmed, 0, "a flipped bit went unnoticed");
-    assert!(repaired > 0 && refused > 50 * repaired, "{refused} refused, {repaired} repaired");
+    assert_eq!(undetected, 0, "a flipped bit went unnoticed");
+    assert!(repaired > 0 && rejected > 50 * repaired, "{rejected} refused, {repaired} repaired");
 }
 
 #[test]
@@ -90,11 +90,11 @@ fn lost_sector_before_synced_records_is_reported_as_corruption() {
     wal.save(Some(&state(2)), &[entry(3, b"acknowledged")], false).unwrap();
     drop(wal);
     let path = segments(&disk)[0].clone();
-    let whole = disk.read(&path).unwrap();
+    let intact = disk.read(&path).unwrap();
     // Test two cases: a lost sector in the middle of the record, and the loss of everything from the start of the
     // record to the end of that sector.
     for lost in [512..1024, 80..1024] {
-        let mut bytes = whole.clone();
+        let mut bytes = intact.clone();
         bytes[lost].fill(0);
         disk.put(&path, &bytes).unwrap();
         let error = open(&disk).unwrap_err();
@@ -136,9 +136,9 @@ fn segment_ending_mid_record_is_repaired() {
     let end = wal.appended_bytes() as usize;
     drop(wal);
     let path = segments(&disk)[0].clone();
-    let whole = disk.read(&path).unwrap();
+    let intact = disk.read(&path).unwrap();
     for len in kept + 1..end {
-        disk.put(&path, &whole[..len]).unwrap();
+        disk.put(&path, &intact[..len]).unwrap();
         let contents = open(&disk).unwrap();
         assert_eq!(contents.entries, [entry(1, b"kept")], "cut to {len}");
         assert_eq!(contents.repair.map(|repair| repair.offset), Some(kept as u64), "cut to {len}");
@@ -172,22 +172,22 @@ fn full_disk_fails_only_after_preallocated_segments_are_used() {
 #[test]
 fn full_disk_is_reported_while_the_largest_batch_still_fits() {
     const BATCH: usize = 3000;
-    let at = SnapshotMark::default();
+    let mark = SnapshotMark::default();
     let options = options();
-    for small in 0..20 {
+    for small_entries in 0..20 {
         let disk = SimDisk::new();
         drop(new_log(&disk));
         disk.remove(&Path::new(DIR).join("0.tmp")).unwrap();
         disk.set_capacity(Some(disk.reserved_bytes()));
-        let (mut wal, _) = Wal::open(disk, Path::new(DIR), &at, &options).unwrap();
-        let is_reported = (1..=small).any(|index| {
+        let (mut wal, _) = Wal::open(disk, Path::new(DIR), &mark, &options).unwrap();
+        let is_reported = (1..=small_entries).any(|index| {
             wal.save(None, &[entry(index, &[1; 100])], false).unwrap();
             wal.reserve_next(3300).is_err()
         });
-        assert!(small > 3 || !is_reported, "after {small} entries");
+        assert!(small_entries > 3 || !is_reported, "after {small_entries} entries");
         if !is_reported {
-            let saved = wal.save(None, &[entry(small + 1, &[2; BATCH])], false);
-            saved.unwrap_or_else(|error| panic!("a batch behind {small} entries: {error}"));
+            let saved = wal.save(None, &[entry(small_entries + 1, &[2; BATCH])], false);
+            saved.unwrap_or_else(|error| panic!("a batch behind {small_entries} entries: {error}"));
         }
     }
 }
@@ -203,8 +203,8 @@ fn failed_fsync_rejects_all_further_writes() {
     assert!(error.contains("Input/output error") && !error.contains('\n'), "{error}");
     let operations = disk.operations();
     for _ in 0..2 {
-        let again = wal.save(Some(&state(1)), &[entry(3, b"refused")], false);
-        assert!(matches!(again, Err(Error::Poisoned { .. })));
+        let result = wal.save(Some(&state(1)), &[entry(3, b"refused")], false);
+        assert!(matches!(result, Err(Error::Poisoned { .. })));
     }
     assert!(matches!(wal.save_snapshot(&SnapshotMark::default()), Err(Error::Poisoned { .. })));
     assert_eq!(disk.operations(), operations);
@@ -223,8 +223,8 @@ fn writes_after_a_failed_fsync_and_restart_survive_power_loss() {
     wal.save(Some(&state(1)), &[entry(2, &[2; 1500])], false).unwrap_err();
     drop(wal);
     disk.restart(Loss::Process);
-    let at = SnapshotMark::default();
-    let (mut wal, contents) = Wal::open(disk.clone(), Path::new(DIR), &at, &options()).unwrap();
+    let mark = SnapshotMark::default();
+    let (mut wal, contents) = Wal::open(disk.clone(), Path::new(DIR), &mark, &options()).unwrap();
     let next = contents.entries.last().map_or(1, |last| last.index + 1);
     wal.save(Some(&state(1)), &[entry(next, b"acknowledged")], false).unwrap();
     drop(wal);

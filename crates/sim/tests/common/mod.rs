@@ -33,8 +33,8 @@ pub fn new_log(disk: &SimDisk) -> Wal<SimDisk> {
 }
 
 pub fn open(disk: &SimDisk) -> Result<Contents, Error> {
-    let at = SnapshotMark::default();
-    Wal::open(disk.clone(), Path::new(DIR), &at, &options()).map(|(_, contents)| contents)
+    let mark = SnapshotMark::default();
+    Wal::open(disk.clone(), Path::new(DIR), &mark, &options()).map(|(_, contents)| contents)
 }
 
 pub fn segments(disk: &SimDisk) -> Vec<PathBuf> {
@@ -52,7 +52,7 @@ pub fn small_log(disk: &SimDisk) -> Contents {
     wal.save(Some(&state(1)), &[entry(2, b"")], false).unwrap();
     wal.save(Some(&state(2)), &[entry(3, &[7; 900]), entry(4, &[8; 900])], false).unwrap();
     wal.save(Some(&state(4)), &[entry(5, &[9; 2100])], false).unwrap();
-    assert_eq!(segments(disk).len(), 2, "the log is to have a second segment");
+    assert_eq!(segments(disk).len(), 2, "the WAL has two segments");
     wal.save(Some(&state(5)), &[entry(6, b"six"), entry(7, b"seven")], false).unwrap();
     let conf_state = ConfState { voters: vec![5], ..ConfState::default() };
     wal.save_snapshot(&SnapshotMark { index: 5, term: 2, conf_state: Some(conf_state) }).unwrap();

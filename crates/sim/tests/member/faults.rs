@@ -41,7 +41,7 @@ impl Fault {
 }
 
 /// Clears the alarm that a full disk has raised.
-async fn there_is_space(member: &MemberState) {
+async fn disarm_nospace_alarm(member: &MemberState) {
     let action = pb::alarm_request::AlarmAction::Deactivate;
     let alarm = pb::AlarmType::Nospace;
     let request = pb::AlarmRequest {
@@ -57,29 +57,31 @@ async fn there_is_space(member: &MemberState) {
 fn fault_case(seed: u64) {
     let mut rng = Rng::new(seed);
     let disk = SimDisk::new();
-    let mut done = Acknowledged::default();
+    let mut acked = Acknowledged::default();
     for round in 0..4 {
         let fault = Fault::draw(&mut rng);
         let loss = any_loss(&mut rng);
         let case = format!("seed {seed}, round {round}, {fault:?}, {loss:?}");
         fault.begin(&disk);
-        if let Ok(booted) = start(&disk) {
-            check(&booted.state, &done, &case);
-            with_member(booted, async |member, end| write(member, end, &mut rng, &mut done).await);
+        if let Ok(parts) = start(&disk) {
+            check(&parts.state, &acked, &case);
+            with_member(parts, async |member, stopped| {
+                write(member, stopped, &mut rng, &mut acked).await
+            });
         }
         disk.restart(Loss::Process);
         Fault::end(&disk);
-        let booted = start(&disk).unwrap_or_else(|error| panic!("{case}: {error}"));
-        check(&booted.state, &done, &case);
+        let parts = start(&disk).unwrap_or_else(|error| panic!("{case}: {error}"));
+        check(&parts.state, &acked, &case);
         disk.crash_after(rng.below_u64(400));
-        with_member(booted, async |member, end| {
-            there_is_space(&member).await;
-            write(member, end, &mut rng, &mut done).await;
+        with_member(parts, async |member, stopped| {
+            disarm_nospace_alarm(&member).await;
+            write(member, stopped, &mut rng, &mut acked).await;
         });
         disk.restart(loss);
-        let booted = start(&disk).unwrap_or_else(|error| panic!("{case}, then a crash: {error}"));
-        check(&booted.state, &done, &case);
-        restart_cleanly(&disk, booted, &case);
+        let parts = start(&disk).unwrap_or_else(|error| panic!("{case}, then a crash: {error}"));
+        check(&parts.state, &acked, &case);
+        restart_cleanly(&disk, parts, &case);
     }
 }
 

@@ -37,8 +37,8 @@ mod takeover;
 mod two_logs;
 mod with_others;
 
-const MAIN: &str = "/data/member/snap/db";
-const COPY: &str = "/data/member/snap/db.new";
+const STORE_PATH: &str = "/data/member/snap/db";
+const COPY_PATH: &str = "/data/member/snap/db.new";
 
 fn start(disk: &SimDisk) -> Result<MemberParts<SimDisk>, String> {
     start_as(disk, config())
@@ -78,13 +78,13 @@ struct Acknowledged {
 /// Runs puts, compactions and defragmentations until the disk crashes or a fixed number of requests is reached.
 async fn write(
     member: Arc<MemberState>,
-    end: watch::Receiver<bool>,
+    stopped: watch::Receiver<bool>,
     rng: &mut Rng,
-    done: &mut Acknowledged,
+    acked: &mut Acknowledged,
 ) {
-    let mut copies = Vec::new();
-    write_concurrently(&member, end, rng, done, &mut copies).await;
-    for copy in copies {
+    let mut defragmentations = Vec::new();
+    write_concurrently(&member, stopped, rng, acked, &mut defragmentations).await;
+    for copy in defragmentations {
         // Even a rejected defragmentation must stop using the disk before the next start.
         let _ = copy.await.expect("a defragmentation does not panic");
     }
@@ -92,42 +92,42 @@ async fn write(
 
 async fn write_concurrently(
     member: &Arc<MemberState>,
-    mut end: watch::Receiver<bool>,
+    mut stopped: watch::Receiver<bool>,
     rng: &mut Rng,
-    done: &mut Acknowledged,
-    copies: &mut Vec<
+    acked: &mut Acknowledged,
+    defragmentations: &mut Vec<
         tokio::task::JoinHandle<Result<(), etched_member::store::flush::defragment::Error>>,
     >,
 ) {
     for number in 0..120 {
         if number % 40 == 30 {
             let copy = etched_member::store::flush::defragment::run(Arc::clone(member));
-            copies.push(tokio::task::spawn_local(copy));
+            defragmentations.push(tokio::task::spawn_local(copy));
         }
         let revision = member.reader.current_revision();
-        if number % 25 == 24 && revision > done.compacted + 10 {
+        if number % 25 == 24 && revision > acked.compacted + 10 {
             let target = revision - 5;
             let request = pb::CompactionRequest { revision: target, physical: number % 2 == 0 };
             let compact = propose(member, RequestKind::Compaction, &request);
             let outcome = tokio::select! {
                 outcome = compact => outcome,
-                _ = end.wait_for(|ended| *ended) => return,
+                _ = stopped.wait_for(|ended| *ended) => return,
             };
             if outcome.is_some() {
-                done.compacted = target;
+                acked.compacted = target;
             }
             continue;
         }
         if number % 10 == 3 {
-            done.role_names += 1;
-            let name = format!("role{}", done.role_names);
+            acked.role_names += 1;
+            let name = format!("role{}", acked.role_names);
             let request = pb::AuthRoleAddRequest { name: name.clone() };
             let added = propose(member, RequestKind::AuthRoleAdd, &request);
             let outcome = tokio::select! {
                 outcome = added => outcome,
-                _ = end.wait_for(|ended| *ended) => return,
+                _ = stopped.wait_for(|ended| *ended) => return,
             };
-            done.roles.extend(outcome.map(|_| name));
+            acked.roles.extend(outcome.map(|_| name));
             continue;
         }
         let key = format!("key{}", rng.below_u64(20));
@@ -140,10 +140,10 @@ async fn write_concurrently(
         let put = propose(member, RequestKind::Put, &put);
         let outcome = tokio::select! {
             outcome = put => outcome,
-            _ = end.wait_for(|ended| *ended) => return,
+            _ = stopped.wait_for(|ended| *ended) => return,
         };
         let Some(revision) = outcome else { return };
-        done.puts.insert(revision, (key, value));
+        acked.puts.insert(revision, (key, value));
     }
 }
 
@@ -153,37 +153,41 @@ async fn change_member(state: &MemberState, kind: ConfChangeKind, node_id: u64) 
     let change = ConfChange { id: state.raft.next_id(), kind, node_id, context: member.json() };
     let (sender, response) = oneshot::channel();
     state.raft.mailbox().send(Event::Reconfigure { change, waiter: Waiter { thread: 0, sender } });
-    response.await.expect("a working disk").result.expect("a change that can be");
+    response
+        .await
+        .expect("the disk has no fault")
+        .result
+        .expect("the configuration change is valid");
 }
 
 /// Checks that every acknowledged write is present at its revision, unless it was compacted.
-fn check(member: &MemberState, done: &Acknowledged, case: &str) {
-    let floor = member.reader.compact_revision();
+fn check(member: &MemberState, acked: &Acknowledged, case: &str) {
+    let compact_revision = member.reader.compact_revision();
     let current = member.reader.current_revision();
     assert!(
-        done.compacted == 0 || floor >= done.compacted,
-        "{case}: an acknowledged compaction is gone"
+        acked.compacted == 0 || compact_revision >= acked.compacted,
+        "{case}: an acknowledged compaction was lost"
     );
-    if let Some((last, _)) = done.puts.last_key_value() {
+    if let Some((last, _)) = acked.puts.last_key_value() {
         assert!(current >= *last, "{case}: revision {current} is below an acknowledged {last}");
     }
     let roles = roles(member);
-    for role in &done.roles {
-        assert!(roles.contains(role), "{case}: the acknowledged {role} is gone");
+    for role in &acked.roles {
+        assert!(roles.contains(role), "{case}: the acknowledged role {role} was lost");
     }
     let changes = member.auth.revision() - 1;
     assert_eq!(
         changes,
         roles.len() as u64,
-        "{case}: roles and their revision are not of one index"
+        "{case}: the auth revision does not match the number of roles"
     );
-    for (revision, (key, value)) in &done.puts {
-        if *revision < floor {
+    for (revision, (key, value)) in &acked.puts {
+        if *revision < compact_revision {
             continue;
         }
         let found = member.reader.kv_at(key.as_bytes(), *revision).expect("a readable revision");
-        let found = found.expect("an acknowledged put is there");
-        let found = KeyValue::decode(found).expect("a KeyValue");
+        let found = found.expect("an acknowledged put is stored");
+        let found = KeyValue::decode(found).expect("the record decodes as a KeyValue");
         assert_eq!(found.value, value.as_bytes(), "{case}: {key} at {revision}");
         assert_eq!(found.mod_revision, *revision, "{case}: {key}");
     }
@@ -209,34 +213,36 @@ fn any_loss(rng: &mut Rng) -> Loss {
 fn crash_case(seed: u64) {
     let mut rng = Rng::new(seed);
     let disk = SimDisk::new();
-    let mut done = Acknowledged::default();
+    let mut acked = Acknowledged::default();
     for round in 0..4 {
         let crash_at = rng.below_u64(900);
         let loss = any_loss(&mut rng);
         let case = format!("seed {seed}, round {round}, crash after {crash_at}, {loss:?}");
         disk.crash_after(crash_at);
-        if let Ok(booted) = start(&disk) {
-            check(&booted.state, &done, &case);
-            with_member(booted, async |member, end| write(member, end, &mut rng, &mut done).await);
+        if let Ok(parts) = start(&disk) {
+            check(&parts.state, &acked, &case);
+            with_member(parts, async |member, stopped| {
+                write(member, stopped, &mut rng, &mut acked).await
+            });
         }
         disk.restart(loss);
-        let booted = start(&disk).unwrap_or_else(|error| panic!("{case}: {error}"));
-        check(&booted.state, &done, &case);
-        restart_cleanly(&disk, booted, &case);
+        let parts = start(&disk).unwrap_or_else(|error| panic!("{case}: {error}"));
+        check(&parts.state, &acked, &case);
+        restart_cleanly(&disk, parts, &case);
     }
 }
 
 /// Checks that a clean restart preserves the keys, the revision and the hash.
-fn restart_cleanly(disk: &SimDisk, booted: MemberParts<SimDisk>, case: &str) {
+fn restart_cleanly(disk: &SimDisk, parts: MemberParts<SimDisk>, case: &str) {
     let state = |member: &MemberState| {
         let (hash, revision) = member.reader.hash_kv(0).expect("the current revision");
         (hash.hash, revision, member.reader.key_count())
     };
-    let before = with_member(booted, async |member, _| state(&member));
+    let before = with_member(parts, async |member, _| state(&member));
     disk.restart(Loss::Unsynced);
-    let again = start(disk).unwrap_or_else(|error| panic!("{case}, clean restart: {error}"));
-    assert_eq!(state(&again.state), before, "{case}: a clean restart changed the store");
-    with_member(again, async |_, _| ());
+    let restarted = start(disk).unwrap_or_else(|error| panic!("{case}, clean restart: {error}"));
+    assert_eq!(state(&restarted.state), before, "{case}: a clean restart changed the store");
+    with_member(restarted, async |_, _| ());
     disk.restart(Loss::Process);
 }
 
@@ -256,36 +262,36 @@ fn unsynced_defragment_rename_survives_a_restart_and_power_loss() {
             let key = format!("key{number}").into();
             let value = vec![b'v'; 200].into();
             let put = pb::PutRequest { key, value, ..Default::default() };
-            propose(&member, RequestKind::Put, &put).await.expect("a working disk");
+            propose(&member, RequestKind::Put, &put).await.expect("the disk has no fault");
         }
     };
-    with_member(start(&disk).expect("a fresh member"), puts);
-    let copied = disk.read(Path::new(MAIN)).expect("the store's file");
-    disk.put(Path::new(COPY), &copied).expect("a working disk");
-    disk.rename(Path::new(COPY), Path::new(MAIN)).expect("a working disk");
+    with_member(start(&disk).expect("a new member starts"), puts);
+    let copied = disk.read(Path::new(STORE_PATH)).expect("the store file exists");
+    disk.put(Path::new(COPY_PATH), &copied).expect("the disk has no fault");
+    disk.rename(Path::new(COPY_PATH), Path::new(STORE_PATH)).expect("the disk has no fault");
     disk.restart(Loss::Process);
-    with_member(start(&disk).expect("the copy is whole"), puts);
+    with_member(start(&disk).expect("the member starts from the copy"), puts);
     disk.restart(Loss::Unsynced);
-    let booted = start(&disk).unwrap_or_else(|error| panic!("after the power cut: {error}"));
-    assert_eq!(booted.state.reader.current_revision(), 401);
+    let parts = start(&disk).unwrap_or_else(|error| panic!("after the power cut: {error}"));
+    assert_eq!(parts.state.reader.current_revision(), 401);
 }
 
 #[test]
 fn wal_write_failure_stops_the_member_without_data_loss() {
     let disk = SimDisk::new();
-    let booted = start(&disk).expect("a fresh member");
-    let mut done = Acknowledged::default();
+    let parts = start(&disk).expect("a new member starts");
+    let mut acked = Acknowledged::default();
     let mut rng = Rng::new(1);
-    with_member(booted, async |member, end| {
-        write(Arc::clone(&member), end.clone(), &mut rng, &mut done).await;
+    with_member(parts, async |member, stopped| {
+        write(Arc::clone(&member), stopped.clone(), &mut rng, &mut acked).await;
         disk.set_read_only(true);
-        write(member, end, &mut rng, &mut done).await;
+        write(member, stopped, &mut rng, &mut acked).await;
     });
-    assert!(done.puts.len() > 50);
+    assert!(acked.puts.len() > 50);
     disk.set_read_only(false);
     disk.restart(Loss::Unsynced);
-    let booted = start(&disk).expect("the disk works again");
-    check(&booted.state, &done, "read-only disk");
+    let parts = start(&disk).expect("the disk works again");
+    check(&parts.state, &acked, "read-only disk");
 }
 
 #[test]
@@ -294,15 +300,16 @@ fn crash_during_the_first_start_preserves_the_member_identity() {
         for crash_at in 0.. {
             let disk = SimDisk::new();
             disk.crash_after(crash_at);
-            let whole = start(&disk).is_ok_and(|_| !disk.has_crashed());
+            let completed = start(&disk).is_ok_and(|_| !disk.has_crashed());
             disk.restart(loss);
             let case = format!("crash after {crash_at}, {loss:?}");
-            let booted = start(&disk).unwrap_or_else(|error| panic!("{case}: {error}"));
-            let cluster = booted.state.cluster.read().clone();
-            let names: Vec<&str> = cluster.members.values().map(|own| own.name.as_str()).collect();
+            let parts = start(&disk).unwrap_or_else(|error| panic!("{case}: {error}"));
+            let cluster = parts.state.cluster.read().clone();
+            let names: Vec<&str> =
+                cluster.members.values().map(|member| member.name.as_str()).collect();
             assert_eq!(names, ["default"], "{case}");
-            assert!(cluster.members.contains_key(&booted.state.member_id), "{case}");
-            if whole {
+            assert!(cluster.members.contains_key(&parts.state.member_id), "{case}");
+            if completed {
                 break;
             }
         }
@@ -312,24 +319,24 @@ fn crash_during_the_first_start_preserves_the_member_identity() {
 #[test]
 fn defragmented_file_is_not_ahead_of_the_wal_commit_index() {
     let disk = SimDisk::new();
-    let booted = start(&disk).expect("a fresh member");
-    with_member(booted, async |member, _| {
+    let parts = start(&disk).expect("a new member starts");
+    with_member(parts, async |member, _| {
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
-        propose(&member, RequestKind::Put, &put).await.expect("the disk works");
-        member.internals().flush.commit_now().await.expect("the flusher writes all");
+        propose(&member, RequestKind::Put, &put).await.expect("the disk has no fault");
+        member.internals().flush.commit_now().await.expect("the flush succeeds");
         etched_member::store::flush::defragment::run(Arc::clone(&member))
             .await
-            .expect("there is room");
+            .expect("there is enough space");
         disk.crash_after(0);
     });
     disk.restart(Loss::Unsynced);
-    let storage = disk.open_store(Path::new(MAIN), Default::default());
-    let (_, store) = storage.expect("a whole file");
+    let storage = disk.open_store(Path::new(STORE_PATH), Default::default());
+    let (_, store) = storage.expect("the store file is readable");
     let dir = Path::new("/data/member/wal");
     let mark = Default::default();
     let options = etched_wal::Options::default();
-    let (_, log) = etched_wal::Wal::open(disk, dir, &mark, &options).expect("a whole log");
-    assert!(store.applied.index > 0, "the copy took the put along");
+    let (_, log) = etched_wal::Wal::open(disk, dir, &mark, &options).expect("the WAL is intact");
+    assert!(store.applied.index > 0, "the defragmented file contains the put");
     let commit = log.hard_state.commit;
     assert!(commit >= store.applied.index, "{commit} is below {:?}", store.applied);
 }
@@ -338,18 +345,20 @@ fn defragmented_file_is_not_ahead_of_the_wal_commit_index() {
 fn token_from_the_wal_tail_is_invalid_after_a_restart() {
     let disk = SimDisk::new();
     let caller = |member: &MemberState, token: &str| {
-        let token = http::HeaderValue::from_str(token).expect("letters");
+        let token = http::HeaderValue::from_str(token).expect("the token is a valid header value");
         member.authorizer.caller(&Credentials::new(Some(&token), None, false))
     };
-    let token = with_member(start(&disk).expect("a fresh member"), async |member, _| {
+    let token = with_member(start(&disk).expect("a new member starts"), async |member, _| {
         let name = || etched_auth_store::ROOT.to_owned();
         let hashed_password = "aGFzaA==".to_owned();
         let user = pb::AuthUserAddRequest { name: name(), hashed_password, ..Default::default() };
-        propose(&member, RequestKind::AuthUserAdd, &user).await.expect("a working disk");
+        propose(&member, RequestKind::AuthUserAdd, &user).await.expect("the disk has no fault");
         let role = pb::AuthUserGrantRoleRequest { user: name(), role: name() };
-        propose(&member, RequestKind::AuthUserGrantRole, &role).await.expect("a working disk");
+        propose(&member, RequestKind::AuthUserGrantRole, &role)
+            .await
+            .expect("the disk has no fault");
         let enable = pb::AuthEnableRequest {};
-        propose(&member, RequestKind::AuthEnable, &enable).await.expect("a working disk");
+        propose(&member, RequestKind::AuthEnable, &enable).await.expect("the disk has no fault");
         let simple_token = member.auth.generate_token_prefix();
         let login =
             pb::InternalAuthenticateRequest { name: name(), simple_token, ..Default::default() };
@@ -358,7 +367,7 @@ fn token_from_the_wal_tail_is_invalid_after_a_restart() {
             .proposals
             .submit(NoCredentials, RequestKind::Authenticate, &body)
             .await
-            .expect("an answer");
+            .expect("the proposal gets a response");
         let Ok(ApplyResponse::Auth(response)) = outcome.result else { panic!("{outcome:?}") };
         let AuthResponse::Token { assigned, .. } = *response else { panic!("{response:?}") };
         assert!(caller(&member, &assigned).is_ok());
@@ -367,9 +376,9 @@ fn token_from_the_wal_tail_is_invalid_after_a_restart() {
         assigned
     });
     disk.restart(Loss::Unsynced);
-    let again = start(&disk).expect("a whole log");
-    assert!(again.state.auth.is_enabled());
-    assert!(caller(&again.state, &token).is_err());
+    let restarted = start(&disk).expect("the WAL is intact");
+    assert!(restarted.state.auth.is_enabled());
+    assert!(caller(&restarted.state, &token).is_err());
 }
 
 async fn set_alarm(member: &MemberState, action: pb::alarm_request::AlarmAction) {
@@ -383,10 +392,10 @@ async fn set_alarm(member: &MemberState, action: pb::alarm_request::AlarmAction)
 #[test]
 fn clean_shutdown_removes_preallocated_wal_files() {
     let disk = SimDisk::new();
-    let names = || disk.list("/data/member/wal".as_ref()).expect("a folder");
+    let names = || disk.list("/data/member/wal".as_ref()).expect("the directory exists");
     for _ in 0..2 {
-        let booted = start(&disk).expect("a member");
-        with_member(booted, async |member, _| {
+        let parts = start(&disk).expect("the member starts");
+        with_member(parts, async |member, _| {
             let put = pb::PutRequest { key: "k".into(), ..Default::default() };
             assert!(propose(&member, RequestKind::Put, &put).await.is_some());
         });
@@ -400,12 +409,12 @@ fn full_memory_table_admits_alarms_and_deletes_and_drops_cancelled_puts() {
     use pb::alarm_request::AlarmAction;
     let disk = SimDisk::new();
     let MemberParts { state: member, raft_thread, flusher, .. } =
-        start(&disk).expect("a fresh member");
+        start(&disk).expect("a new member starts");
     let raft_thread = std::thread::spawn(move || raft_thread.run());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let local = LocalSet::new();
     etched_member::network_thread::enter::enter(&local, &member, 0);
-    local.block_on(&runtime.expect("a runtime without network"), async {
+    local.block_on(&runtime.expect("the Tokio runtime builds"), async {
         let put = |length: usize| {
             let key = "k".into();
             let value = vec![b'v'; length].into();
@@ -419,33 +428,35 @@ fn full_memory_table_admits_alarms_and_deletes_and_drops_cancelled_puts() {
                 .proposals
                 .submit(NoCredentials, RequestKind::Put, &large)
                 .await
-                .expect("there is memory");
+                .expect("the memory table has space");
         }
         let last = member.reader.current_revision();
         tokio::select! {
             biased;
-            _ = member.proposals.submit(NoCredentials, RequestKind::Put, &large) => panic!("a put found memory"),
+            _ = member.proposals.submit(NoCredentials, RequestKind::Put, &large) => {
+                panic!("a put was admitted although the memory table is full")
+            }
             () = set_alarm(&member, AlarmAction::Activate) => {}
         }
         let delete = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
         let deleted = propose(&member, RequestKind::DeleteRange, &delete).await;
-        assert_eq!(deleted, Some(last + 1), "what makes room passes");
+        assert_eq!(deleted, Some(last + 1), "a delete is admitted while the memory table is full");
         // The put was cancelled. The member notices the cancellation when it handles the next event.
         set_alarm(&member, AlarmAction::Deactivate).await;
-        let flusher = flusher.expect("nobody took it");
+        let flusher = flusher.expect("the flusher has not been started");
         let flusher = std::thread::spawn(move || flusher.run());
-        member.internals().flush.commit_now().await.expect("the flusher writes all");
+        member.internals().flush.commit_now().await.expect("the flush succeeds");
         let outcome = member
             .proposals
             .submit(NoCredentials, RequestKind::Put, &put(1))
             .await
-            .expect("there is memory again");
-        assert_eq!(outcome.revision, last + 2, "the abandoned put is not carried out");
+            .expect("the flush has freed the memory table");
+        assert_eq!(outcome.revision, last + 2, "the cancelled put is not applied");
         member.store.stop_flusher();
-        flusher.join().expect("no panic").expect("the flusher writes all");
+        flusher.join().expect("the thread does not panic").expect("the flush succeeds");
     });
     member.raft.send(Event::Stop);
-    raft_thread.join().expect("no panic").expect("a clean end");
+    raft_thread.join().expect("the thread does not panic").expect("the member shut down cleanly");
 }
 
 #[test]
@@ -455,8 +466,8 @@ fn no_space_for_the_next_wal_segment_rejects_puts_but_allows_deletes() {
     // timed commit, but that commit is not a checkpoint. A checkpoint would free space, and so remove the reason for
     // the alarm.
     let config = Config { commit_bytes: usize::MAX, checkpoint_log_bytes: u64::MAX, ..config() };
-    let booted = start_as(&disk, config).expect("a fresh member");
-    with_member(booted, async |member, _| {
+    let parts = start_as(&disk, config).expect("a new member starts");
+    with_member(parts, async |member, _| {
         disk.set_capacity(Some(disk.reserved_bytes()));
         let put =
             pb::PutRequest { key: "k".into(), value: vec![0; 1000].into(), ..Default::default() };
@@ -468,16 +479,16 @@ fn no_space_for_the_next_wal_segment_rejects_puts_but_allows_deletes() {
                 .proposals
                 .submit(NoCredentials, RequestKind::Put, &body)
                 .await
-                .expect("the log takes what was let in");
+                .expect("the WAL has space for an admitted put");
             puts += 1;
-            assert!(puts < 40, "the log has no room for all these");
+            assert!(puts < 40, "puts are still admitted although the WAL is full");
         }
         let delete = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
         let deleted = member
             .proposals
             .submit(NoCredentials, RequestKind::DeleteRange, &delete.encode_to_vec())
             .await;
-        assert!(deleted.is_ok_and(|deleted| deleted.result.is_ok()), "a delete is still taken");
+        assert!(deleted.is_ok_and(|deleted| deleted.result.is_ok()), "a delete is still accepted");
         assert!(member.cluster.read().has_alarm(pb::AlarmType::Nospace));
         disk.set_capacity(None);
     });
@@ -486,35 +497,37 @@ fn no_space_for_the_next_wal_segment_rejects_puts_but_allows_deletes() {
 #[test]
 fn zero_size_request_is_admitted_over_the_quota() {
     let config = Config { quota_bytes: Some(1), ..config() };
-    let booted = start_as(&SimDisk::new(), config).expect("a fresh member");
-    assert!(booted.state.space.check_quota(0).is_ok());
-    assert!(booted.state.space.check_quota(1).is_err());
+    let parts = start_as(&SimDisk::new(), config).expect("a new member starts");
+    assert!(parts.state.space.check_quota(0).is_ok());
+    assert!(parts.state.space.check_quota(1).is_err());
 }
 
 #[test]
 fn missing_store_is_rebuilt_only_from_a_complete_wal() {
     let put = async |member: &MemberState| {
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
-        propose(member, RequestKind::Put, &put).await.expect("a working disk");
+        propose(member, RequestKind::Put, &put).await.expect("the disk has no fault");
     };
     let disk = SimDisk::new();
     // Kill the member when only the WAL has been written.
-    let booted = start(&disk).expect("a fresh member");
-    with_member(booted, async |member, _| {
+    let parts = start(&disk).expect("a new member starts");
+    with_member(parts, async |member, _| {
         put(&member).await;
         disk.crash_after(0);
     });
     disk.restart(Loss::Process);
-    disk.remove(Path::new(MAIN)).expect("it was there");
-    let booted = start(&disk).expect("the log has everything");
-    assert_eq!(booted.state.reader.current_revision(), 2);
+    disk.remove(Path::new(STORE_PATH)).expect("the store file exists");
+    let parts = start(&disk).expect("the store is rebuilt from the WAL");
+    assert_eq!(parts.state.reader.current_revision(), 2);
     // A clean shutdown writes a WAL record of the index that the database has reached.
-    with_member(booted, async |member, _| put(&member).await);
+    with_member(parts, async |member, _| put(&member).await);
     disk.restart(Loss::Process);
-    disk.remove(Path::new(MAIN)).expect("it was there");
-    let Err(error) = start(&disk) else { panic!("an empty store in place of one with keys") };
-    assert!(error.contains(MAIN) && error.lines().count() == 1, "{error}");
-    assert!(disk.read(Path::new(MAIN)).is_err(), "nothing is made in its place");
+    disk.remove(Path::new(STORE_PATH)).expect("the store file exists");
+    let Err(error) = start(&disk) else {
+        panic!("the member started with an empty store although it had keys")
+    };
+    assert!(error.contains(STORE_PATH) && error.lines().count() == 1, "{error}");
+    assert!(disk.read(Path::new(STORE_PATH)).is_err(), "no new store file is created");
 }
 
 #[test]
@@ -522,7 +535,11 @@ fn wal_dir_may_end_in_a_slash() {
     let disk = SimDisk::new();
     for wal_dir in ["/logs/wal/", "/logs/wal/.", "/logs/wal"] {
         start_with_log(&disk, Some(wal_dir)).unwrap_or_else(|error| panic!("{wal_dir}: {error}"));
-        assert_eq!(disk.list(Path::new("/logs")).expect("a folder"), ["wal"], "{wal_dir}");
+        assert_eq!(
+            disk.list(Path::new("/logs")).expect("the directory exists"),
+            ["wal"],
+            "{wal_dir}"
+        );
         disk.restart(Loss::Process);
     }
 }

@@ -42,15 +42,15 @@ fn restore_on(disk: &SimDisk, plan: &Restore, snapshot: &[u8]) -> Result<(), Res
     };
     let options = etched_wal::Options::default();
     let log = etched_wal::Options { segment_bytes: 16 << 10, background_threads: false, ..options };
-    let place = RestoreDisk { disk: disk.clone(), open_store: &open_store, log };
-    let database = Database::open(snapshot.to_vec()).expect("it has a whole meta page");
-    place.restore(plan, &database, &mut |_, _| ())
+    let target = RestoreDisk { disk: disk.clone(), open_store: &open_store, log };
+    let database = Database::open(snapshot.to_vec()).expect("the snapshot has a valid meta page");
+    target.restore(plan, &database, &mut |_, _| ())
 }
 
 /// Starts a member in the default directory, and returns its hash, revision and compact revision.
-fn served(disk: &SimDisk, wal_dir: Option<&str>) -> Result<(u32, i64, i64), String> {
-    let booted = start_with_log(disk, wal_dir)?;
-    let reader = &booted.state.reader;
+fn start_and_hash(disk: &SimDisk, wal_dir: Option<&str>) -> Result<(u32, i64, i64), String> {
+    let parts = start_with_log(disk, wal_dir)?;
+    let reader = &parts.state.reader;
     let (hash, revision) = reader.hash_kv(0).expect("the current revision");
     Ok((hash.hash, revision, reader.compact_revision()))
 }
@@ -63,35 +63,36 @@ fn names(disk: &SimDisk) -> Vec<String> {
 fn crash_case(wal_dir: Option<&str>, crash_at: u64, loss: Loss) -> bool {
     let case = format!("log {wal_dir:?}, crash after {crash_at}, {loss:?}");
     let disk = SimDisk::new();
-    disk.create_dir(Path::new("/logs")).expect("a working disk");
+    disk.create_dir(Path::new("/logs")).expect("the disk has no fault");
     disk.crash_after(crash_at);
     let restored = restore_on(&disk, &plan(wal_dir), SNAPSHOT);
     let crashed = disk.has_crashed();
     assert!(crashed || restored.is_ok(), "{case}: {restored:?}");
     disk.restart(loss);
-    let there = names(&disk);
-    if there == ["member"] {
-        assert_eq!(served(&disk, wal_dir), Ok(HASH), "{case}");
+    let entries = names(&disk);
+    if entries == ["member"] {
+        assert_eq!(start_and_hash(&disk, wal_dir), Ok(HASH), "{case}");
         return crashed;
     }
-    assert!(restored.is_err(), "{case}: a restore that was said to be complete is gone");
-    if there == [Restore::UNFINISHED] {
+    assert!(restored.is_err(), "{case}: a restore that reported success was lost");
+    if entries == [Restore::UNFINISHED] {
         let error =
-            served(&disk, wal_dir).expect_err("nothing starts beside an unfinished restore");
+            start_and_hash(&disk, wal_dir).expect_err("an unfinished restore prevents startup");
         assert!(error.contains("has not ended"), "{case}: {error}");
     } else {
-        assert_eq!(there, [""; 0], "{case}");
+        assert_eq!(entries, [""; 0], "{case}");
     }
     if let Err(error) = restore_on(&disk, &plan(wal_dir), SNAPSHOT) {
         // A WAL directory outside the data directory is renamed into place just before the restore completes, so a
         // crash can leave it behind. A later restore must not remove it automatically.
         let dir = wal_dir.unwrap_or_else(|| panic!("{case}, again: {error}"));
         assert!(matches!(error, RestoreError::Wal(etched_wal::Error::Exists { .. })), "{case}");
-        disk.remove_dir(Path::new(dir)).expect("a working disk");
-        restore_on(&disk, &plan(wal_dir), SNAPSHOT).expect("nothing is in the way");
+        disk.remove_dir(Path::new(dir)).expect("the disk has no fault");
+        restore_on(&disk, &plan(wal_dir), SNAPSHOT)
+            .expect("the restore succeeds without the old WAL");
     }
     assert_eq!(names(&disk), ["member"], "{case}");
-    assert_eq!(served(&disk, wal_dir), Ok(HASH), "{case}, again");
+    assert_eq!(start_and_hash(&disk, wal_dir), Ok(HASH), "{case}, again");
     crashed
 }
 
@@ -122,10 +123,10 @@ fn failed_fsync_does_not_damage_a_completed_or_retried_restore() {
         disk.fail_sync_after(u64::MAX);
         disk.restart(Loss::Process);
         if restored.is_err() {
-            restore_on(&disk, &plan(None), SNAPSHOT).expect("a working disk");
+            restore_on(&disk, &plan(None), SNAPSHOT).expect("the disk has no fault");
         }
         disk.restart(Loss::Unsynced);
-        assert_eq!(served(&disk, None), Ok(HASH), "sync {syncs}");
+        assert_eq!(start_and_hash(&disk, None), Ok(HASH), "sync {syncs}");
         if !has_failed {
             assert!(syncs > 5, "only {syncs} syncs");
             break;
@@ -137,38 +138,39 @@ fn failed_fsync_does_not_damage_a_completed_or_retried_restore() {
 fn restore_on_a_full_disk_fails_cleanly_and_can_be_retried() {
     let needed = {
         let disk = SimDisk::new();
-        restore_on(&disk, &plan(None), SNAPSHOT).expect("a working disk");
+        restore_on(&disk, &plan(None), SNAPSHOT).expect("the disk has no fault");
         disk.reserved_bytes()
     };
     for wal_dir in [None, Some("/logs/wal")] {
         for capacity in (0..needed).step_by(needed as usize / 16) {
             let disk = SimDisk::new();
-            disk.create_dir(Path::new("/logs")).expect("a working disk");
+            disk.create_dir(Path::new("/logs")).expect("the disk has no fault");
             disk.set_capacity(Some(capacity));
-            let error = restore_on(&disk, &plan(wal_dir), SNAPSHOT).expect_err("it is full");
+            let error = restore_on(&disk, &plan(wal_dir), SNAPSHOT)
+                .expect_err("the restore fails on a full disk");
             let error = error.to_string();
             let case = format!("log {wal_dir:?}, {capacity} bytes");
             assert!(error.to_lowercase().contains("no space left on"), "{case}: {error}");
             assert!(!error.contains("restart"), "{case}: {error}");
             assert_eq!(error.lines().count(), 1, "{case}: {error}");
             assert_eq!(names(&disk), [""; 0], "{case}: {error}");
-            let logs = disk.list(Path::new("/logs")).expect("a working disk");
+            let logs = disk.list(Path::new("/logs")).expect("the disk has no fault");
             assert_eq!(logs, [""; 0], "{case}: {error}");
             disk.set_capacity(None);
-            restore_on(&disk, &plan(wal_dir), SNAPSHOT).expect("there is room");
-            assert_eq!(served(&disk, wal_dir), Ok(HASH), "{case}");
+            restore_on(&disk, &plan(wal_dir), SNAPSHOT).expect("there is enough space");
+            assert_eq!(start_and_hash(&disk, wal_dir), Ok(HASH), "{case}");
         }
     }
 }
 
 #[test]
 fn snapshots_of_older_etcd_releases_restore_with_the_same_hash() {
-    let of_3_5 = include_bytes!("../../../bolt/tests/fixtures/etcd-3.5.35.snapshot");
-    let of_3_6 = include_bytes!("../../../bolt/tests/fixtures/etcd-3.6.16.snapshot");
-    for (snapshot, hash) in [(&of_3_5[..], 1_518_002_149), (of_3_6, 264_231_349)] {
+    let etcd_3_5 = include_bytes!("../../../bolt/tests/fixtures/etcd-3.5.35.snapshot");
+    let etcd_3_6 = include_bytes!("../../../bolt/tests/fixtures/etcd-3.6.16.snapshot");
+    for (snapshot, hash) in [(&etcd_3_5[..], 1_518_002_149), (etcd_3_6, 264_231_349)] {
         let disk = SimDisk::new();
-        restore_on(&disk, &plan(None), snapshot).expect("a working disk");
-        assert_eq!(served(&disk, None), Ok((hash, 10, 5)));
+        restore_on(&disk, &plan(None), snapshot).expect("the disk has no fault");
+        assert_eq!(start_and_hash(&disk, None), Ok((hash, 10, 5)));
     }
 }
 
@@ -177,49 +179,50 @@ fn snapshots_of_older_etcd_releases_restore_with_the_same_hash() {
 fn stale_wal_in_another_directory_is_not_applied_to_a_restored_store() {
     let disk = SimDisk::new();
     let old = Path::new("/logs/wal");
-    let used = start_with_log(&disk, Some("/logs/wal")).expect("a fresh member");
-    with_member(used, async |_, _| ());
+    let parts = start_with_log(&disk, Some("/logs/wal")).expect("a new member starts");
+    with_member(parts, async |_, _| ());
     disk.restart(Loss::Process);
-    disk.remove_dir(Path::new("/data")).expect("a working disk");
-    restore_on(&disk, &plan(None), SNAPSHOT).expect("a whole snapshot");
-    let error = served(&disk, Some("/logs/wal")).expect_err("two histories");
-    let both = "a write-ahead log in /data/member/wal and another one in /logs/wal";
-    assert!(error.contains(both) && !error.contains('\n'), "{error}");
+    disk.remove_dir(Path::new("/data")).expect("the disk has no fault");
+    restore_on(&disk, &plan(None), SNAPSHOT).expect("the snapshot is valid");
+    let error = start_and_hash(&disk, Some("/logs/wal")).expect_err("startup fails with two WALs");
+    let expected = "a write-ahead log in /data/member/wal and another one in /logs/wal";
+    assert!(error.contains(expected) && !error.contains('\n'), "{error}");
     // Try both remedies that the error suggests.
-    assert_eq!(served(&disk, None), Ok(HASH));
+    assert_eq!(start_and_hash(&disk, None), Ok(HASH));
     disk.restart(Loss::Process);
-    disk.remove_dir(old).expect("a working disk");
+    disk.remove_dir(old).expect("the disk has no fault");
     let inside = Path::new("/data/member/wal");
     copy(&disk, inside, old);
-    disk.remove_dir(inside).expect("a working disk");
-    assert_eq!(served(&disk, Some("/logs/wal")), Ok(HASH));
+    disk.remove_dir(inside).expect("the disk has no fault");
+    assert_eq!(start_and_hash(&disk, Some("/logs/wal")), Ok(HASH));
 }
 
 #[test]
 fn leftover_restore_directory_does_not_affect_an_existing_member() {
     let disk = SimDisk::new();
-    restore_on(&disk, &plan(None), SNAPSHOT).expect("a working disk");
-    disk.create_dir(&Path::new("/data").join(Restore::UNFINISHED)).expect("a working disk");
-    assert_eq!(served(&disk, None), Ok(HASH));
-    let error = restore_on(&disk, &plan(None), SNAPSHOT).expect_err("there is a member");
+    restore_on(&disk, &plan(None), SNAPSHOT).expect("the disk has no fault");
+    disk.create_dir(&Path::new("/data").join(Restore::UNFINISHED)).expect("the disk has no fault");
+    assert_eq!(start_and_hash(&disk, None), Ok(HASH));
+    let error = restore_on(&disk, &plan(None), SNAPSHOT)
+        .expect_err("a restore over an existing member fails");
     assert!(matches!(error, RestoreError::Io { action: "mkdir", .. }), "{error}");
-    assert_eq!(served(&disk, None), Ok(HASH));
+    assert_eq!(start_and_hash(&disk, None), Ok(HASH));
 }
 
 /// Builds an etcd database from these rows, which must be in ascending order.
 fn database(rows: &[(&str, &[u8], &[u8])]) -> Vec<u8> {
     let (layout, _) = filled(Builder::measure(), rows);
-    filled(Builder::write(layout, Vec::new()).expect("a vector takes all"), rows).1
+    filled(Builder::write(layout, Vec::new()).expect("writing to a Vec cannot fail"), rows).1
 }
 
 fn filled<W: io::Write>(mut builder: Builder<W>, rows: &[(&str, &[u8], &[u8])]) -> (Layout, W) {
     for name in etcd::BUCKETS {
-        builder.bucket(name.as_bytes()).expect("they ascend");
+        builder.bucket(name.as_bytes()).expect("buckets and keys are in ascending order");
         for (_, key, value) in rows.iter().filter(|(bucket, ..)| *bucket == name) {
-            builder.put(key, value).expect("they ascend");
+            builder.put(key, value).expect("buckets and keys are in ascending order");
         }
     }
-    builder.finish().expect("it is as measured")
+    builder.finish().expect("the database matches the measured layout")
 }
 
 fn revision(main: i64, sub: i64) -> Vec<u8> {
@@ -234,84 +237,84 @@ fn put(main: i64, version: i64) -> Vec<u8> {
 }
 
 /// Returns the error from restoring a database with these rows.
-fn refusal(rows: &[(&str, &[u8], &[u8])], bump: Option<u64>) -> String {
-    refusal_of(&database(rows), bump)
+fn restore_error(rows: &[(&str, &[u8], &[u8])], bump: Option<u64>) -> String {
+    restore_error_for_file(&database(rows), bump)
 }
 
-fn refusal_of(file: &[u8], bump: Option<u64>) -> String {
+fn restore_error_for_file(file: &[u8], bump: Option<u64>) -> String {
     let disk = SimDisk::new();
     let wal_dir = Some("/logs/wal");
-    disk.create_dir(Path::new("/logs")).expect("a working disk");
+    disk.create_dir(Path::new("/logs")).expect("the disk has no fault");
     let bad = Restore { bump_revision: bump, ..plan(wal_dir) };
-    let error = restore_on(&disk, &bad, file).expect_err("it is refused").to_string();
+    let error = restore_on(&disk, &bad, file).expect_err("the restore fails").to_string();
     assert_eq!(error.lines().count(), 1, "{error}");
-    assert_eq!(names(&disk), [""; 0], "nothing is left: {error}");
+    assert_eq!(names(&disk), [""; 0], "a failed restore leaves no files: {error}");
     assert_eq!(disk.list(Path::new("/logs")).unwrap_or_default(), [""; 0]);
-    restore_on(&disk, &plan(wal_dir), SNAPSHOT).expect("a second try");
-    assert_eq!(served(&disk, wal_dir), Ok(HASH));
+    restore_on(&disk, &plan(wal_dir), SNAPSHOT).expect("the retried restore succeeds");
+    assert_eq!(start_and_hash(&disk, wal_dir), Ok(HASH));
     error
 }
 
 #[test]
 fn start_is_rejected_after_an_interrupted_and_then_a_failed_restore() {
     let disk = SimDisk::new();
-    disk.create_dir(&Path::new("/data").join(Restore::UNFINISHED)).expect("a working disk");
+    disk.create_dir(&Path::new("/data").join(Restore::UNFINISHED)).expect("the disk has no fault");
     let damaged = database(&[(etcd::KEY, &revision(5, 0), b"\xff")]);
-    restore_on(&disk, &plan(None), &damaged).expect_err("it is refused");
+    restore_on(&disk, &plan(None), &damaged).expect_err("the restore fails");
     disk.restart(Loss::Process);
-    let error = served(&disk, None).expect_err("nothing starts");
+    let error = start_and_hash(&disk, None).expect_err("an unfinished restore prevents startup");
     assert!(error.contains("has not ended"), "{error}");
-    restore_on(&disk, &plan(None), SNAPSHOT).expect("a whole snapshot");
-    assert_eq!(served(&disk, None), Ok(HASH));
+    restore_on(&disk, &plan(None), SNAPSHOT).expect("the snapshot is valid");
+    assert_eq!(start_and_hash(&disk, None), Ok(HASH));
 }
 
 #[test]
 fn invalid_key_records_are_rejected() {
-    let unstartable = |key: &[u8], value: &[u8], what: &str| {
-        let error = refusal(&[(etcd::KEY, key, value)], None);
+    let assert_rejected = |key: &[u8], value: &[u8], expected: &str| {
+        let error = restore_error(&[(etcd::KEY, key, value)], None);
         assert!(
             error.starts_with("error during bucket key iteration, name: \"key\" err: "),
             "{error}"
         );
-        assert!(error.contains(what), "{error}");
+        assert!(error.contains(expected), "{error}");
     };
-    let at = revision(5, 0);
-    unstartable(&at, &put(5, 0), "record 5/0 is a put without a version");
-    unstartable(&at, &put(5, -3), "record 5/0 is a put without a version");
-    unstartable(&at, &put(5, i64::MAX), "has version 9223372036854775807");
-    unstartable(&at, &put(4, 1), "record 5/0 says it is of revision 4");
+    let record_key = revision(5, 0);
+    assert_rejected(&record_key, &put(5, 0), "record 5/0 is a put without a version");
+    assert_rejected(&record_key, &put(5, -3), "record 5/0 is a put without a version");
+    assert_rejected(&record_key, &put(5, i64::MAX), "has version 9223372036854775807");
+    assert_rejected(&record_key, &put(4, 1), "record 5/0 says it is of revision 4");
     let unknown_field = [&put(5, 1)[..], &[0x38, 1]].concat();
-    unstartable(&at, &unknown_field, "record 5/0 is not an encoded mvccpb.KeyValue");
-    unstartable(&at, b"\xff", "record 5/0 is not an encoded mvccpb.KeyValue");
+    assert_rejected(&record_key, &unknown_field, "record 5/0 is not an encoded mvccpb.KeyValue");
+    assert_rejected(&record_key, b"\xff", "record 5/0 is not an encoded mvccpb.KeyValue");
 }
 
 #[test]
 fn out_of_range_revisions_are_rejected() {
     for (main, sub) in [(5, 1 << 32), (5, i64::MAX), (i64::MAX, 0), (i64::MIN, 0), (1 << 62, -1)] {
-        let error = refusal(&[(etcd::KEY, &revision(main, sub), &put(main, 1))], None);
+        let error = restore_error(&[(etcd::KEY, &revision(main, sub), &put(main, 1))], None);
         assert!(error.contains("has a revision that is out of range, key:"), "{error}");
     }
     for name in [etcd::meta::SCHEDULED_COMPACT_REV, etcd::meta::FINISHED_COMPACT_REV] {
         for main in [i64::MAX, (1 << 62) + 1, (1 << 61) + 1, -1] {
-            let error = refusal(&[(etcd::META, name.as_bytes(), &revision(main, 0))], None);
+            let error = restore_error(&[(etcd::META, name.as_bytes(), &revision(main, 0))], None);
             assert!(error.contains("revision"), "{error}");
         }
-        let error = refusal(&[(etcd::META, name.as_bytes(), &[0; 8])], None);
+        let error = restore_error(&[(etcd::META, name.as_bytes(), &[0; 8])], None);
         assert!(error.ends_with(&format!("row {name} of table meta holds no revision")), "{error}");
     }
     let record: [(&str, &[u8], &[u8]); 1] = [(etcd::KEY, &revision(5, 0), &put(5, 1))];
     for bump in [u64::MAX, i64::MAX as u64, (1 << 61) - 4] {
-        let error = refusal(&record, Some(bump));
+        let error = restore_error(&record, Some(bump));
         assert_eq!(error, format!("revision 5 cannot be raised by {bump}"));
     }
     let main = (1 << 61) + 1;
-    let error = refusal(&[(etcd::KEY, &revision(main, 0), &put(main, 1))], None);
+    let error = restore_error(&[(etcd::KEY, &revision(main, 0), &put(main, 1))], None);
     assert_eq!(error, format!("the snapshot's revision {main} is implausibly high"));
     let disk = SimDisk::new();
     let highest = Some((1 << 61) - 5);
     let plan = Restore { bump_revision: highest, ..plan(None) };
-    restore_on(&disk, &plan, &database(&record)).expect("it is just low enough");
-    assert_eq!(served(&disk, None).map(|(_, revision, _)| revision), Ok(1 << 61));
+    restore_on(&disk, &plan, &database(&record)).expect("the highest allowed revision is accepted");
+    assert_eq!(start_and_hash(&disk, None).map(|(_, revision, _)| revision), Ok(1 << 61));
 }
 
 #[test]
@@ -330,20 +333,20 @@ fn invalid_metadata_rows_are_rejected() {
         (etcd::ALARM, b"\xff", b"", "table Alarm holds a row that does not read"),
         (etcd::CLUSTER, b"downgrade", b"{", "table Cluster holds a row that does not read"),
     ];
-    for (bucket, key, value, what) in unreadable {
-        let error = refusal(&[(bucket, key, value)], None);
-        assert!(error.contains(what), "{error}");
+    for (bucket, key, value, expected) in unreadable {
+        let error = restore_error(&[(bucket, key, value)], None);
+        assert!(error.contains(expected), "{error}");
     }
-    let error = refusal(&[(etcd::META, b"tomorrow's", b"")], None);
+    let error = restore_error(&[(etcd::META, b"tomorrow's", b"")], None);
     assert!(error.starts_with("key \"tomorrow's\" of bucket meta is nothing that"), "{error}");
 }
 
 #[test]
 fn unsupported_storage_version_is_rejected() {
     for version in ["3.4.0", "3.9.0", "4.6.0"] {
-        let error = refusal(&[(etcd::META, b"storageVersion", version.as_bytes())], None);
-        let what = format!("the snapshot's storage version is {version:?}; ");
-        assert!(error.starts_with(&what), "{error}");
+        let error = restore_error(&[(etcd::META, b"storageVersion", version.as_bytes())], None);
+        let expected = format!("the snapshot's storage version is {version:?}; ");
+        assert!(error.starts_with(&expected), "{error}");
     }
 }
 
@@ -351,10 +354,10 @@ fn unsupported_storage_version_is_rejected() {
 fn non_etcd_database_is_rejected() {
     for (name, other) in [(etcd::KEY, "kez"), (etcd::META, "metb")] {
         let mut file = database(&[]);
-        let at = file.windows(name.len()).position(|bytes| bytes == name.as_bytes());
-        let at = at.expect("it was written");
-        file[at..at + other.len()].copy_from_slice(other.as_bytes());
-        let error = refusal_of(&file, None);
+        let offset = file.windows(name.len()).position(|bytes| bytes == name.as_bytes());
+        let offset = offset.expect("the database contains the bucket name");
+        file[offset..offset + other.len()].copy_from_slice(other.as_bytes());
+        let error = restore_error_for_file(&file, None);
         assert_eq!(error, format!("the snapshot has no bucket {name:?}: it is not etcd's"));
     }
 }
@@ -366,40 +369,44 @@ fn nested_bucket_is_rejected() {
     value[16 + 8] = 2;
     for bucket in [etcd::LEASE, etcd::KEY, etcd::MEMBERS] {
         let mut file = database(&[(bucket, b"a nested one", &value)]);
-        let at = file.windows(12).position(|bytes| bytes == b"a nested one");
+        let offset = file.windows(12).position(|bytes| bytes == b"a nested one");
         // The first of the four numbers before the key holds the element's type.
-        file[at.expect("it was written") - 16] = 1;
-        let error = refusal_of(&file, None);
-        let what = format!("bucket \"a nested one\" in bucket {bucket:?} is nothing that");
-        assert!(error.starts_with(&what), "{error}");
+        file[offset.expect("the database contains the bucket name") - 16] = 1;
+        let error = restore_error_for_file(&file, None);
+        let expected = format!("bucket \"a nested one\" in bucket {bucket:?} is nothing that");
+        assert!(error.starts_with(&expected), "{error}");
     }
 }
 
 #[test]
 fn corrupt_snapshot_restores_or_fails_cleanly_with_one_line() {
-    let seed = std::env::var("ETCHED_SEED").ok().map_or(1, |seed| seed.parse().expect("a number"));
+    let seed = std::env::var("ETCHED_SEED")
+        .ok()
+        .map_or(1, |seed| seed.parse().expect("ETCHED_SEED is a number"));
     println!("ETCHED_SEED={seed}");
     let mut rng = Rng::new(seed);
-    let mut refused = 0;
+    let mut rejected = 0;
     for _ in 0..80 {
         let mut file = SNAPSHOT.to_vec();
         for _ in 0..=rng.below_u64(3) {
             // Skip the meta pages.
-            let at = 2 * 4096 + rng.below_u64(file.len() as u64 - 2 * 4096 - 32);
-            file[at as usize] ^= 1 << rng.below_u64(8);
+            let offset = 2 * 4096 + rng.below_u64(file.len() as u64 - 2 * 4096 - 32);
+            file[offset as usize] ^= 1 << rng.below_u64(8);
         }
         let disk = SimDisk::new();
         match restore_on(&disk, &plan(None), &file) {
-            Ok(()) => drop(served(&disk, None).expect("what is restored is started from")),
+            Ok(()) => {
+                drop(start_and_hash(&disk, None).expect("the member starts from the restored data"))
+            }
             Err(error) => {
                 assert_eq!(
                     (names(&disk), error.to_string().lines().count()),
                     (vec![], 1),
                     "{error}"
                 );
-                refused += 1;
+                rejected += 1;
             }
         }
     }
-    assert!((1..80).contains(&refused), "{refused} of 80 were refused");
+    assert!((1..80).contains(&rejected), "{rejected} of 80 were refused");
 }

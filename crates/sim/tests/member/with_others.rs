@@ -17,16 +17,16 @@ fn config() -> Config {
 }
 
 /// Waits for a write, which completes once the member is the leader and has applied its whole WAL.
-async fn settle(member: &MemberState, done: &mut Acknowledged) {
+async fn settle(member: &MemberState, acked: &mut Acknowledged) {
     let put = pb::PutRequest { key: "settled".into(), ..Default::default() };
-    let revision = propose(member, RequestKind::Put, &put).await.expect("a working disk");
-    done.puts.insert(revision, ("settled".to_owned(), String::new()));
+    let revision = propose(member, RequestKind::Put, &put).await.expect("the disk has no fault");
+    acked.puts.insert(revision, ("settled".to_owned(), String::new()));
 }
 
 fn crash_case(seed: u64) {
     let mut rng = Rng::new(seed);
     let disk = SimDisk::new();
-    let mut done = Acknowledged::default();
+    let mut acked = Acknowledged::default();
     let first = start_as(&disk, config()).expect("an empty disk");
     with_member(first, async |member, _| {
         change_member(&member, ConfChangeKind::AddLearnerNode, LEARNER).await;
@@ -37,14 +37,16 @@ fn crash_case(seed: u64) {
         let loss = any_loss(&mut rng);
         let case = format!("seed {seed}, round {round}, crash after {crash_at}, {loss:?}");
         disk.crash_after(crash_at);
-        if let Ok(booted) = start_as(&disk, config()) {
-            with_member(booted, async |member, end| write(member, end, &mut rng, &mut done).await);
+        if let Ok(parts) = start_as(&disk, config()) {
+            with_member(parts, async |member, stopped| {
+                write(member, stopped, &mut rng, &mut acked).await
+            });
         }
         disk.restart(loss);
-        let booted = start_as(&disk, config()).unwrap_or_else(|error| panic!("{case}: {error}"));
-        with_member(booted, async |member, _| {
-            settle(&member, &mut done).await;
-            check(&member, &done, &case);
+        let parts = start_as(&disk, config()).unwrap_or_else(|error| panic!("{case}: {error}"));
+        with_member(parts, async |member, _| {
+            settle(&member, &mut acked).await;
+            check(&member, &acked, &case);
             assert!(member.cluster.read().members.contains_key(&LEARNER), "{case}");
         });
         disk.restart(Loss::Process);

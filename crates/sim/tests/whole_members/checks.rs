@@ -18,7 +18,7 @@ use crate::state::Checksum;
 use crate::sum::Sum;
 
 /// The lowest id that members use for their internal requests. Simulated clients use lower ids.
-const OWN_IDS: u64 = 1 << 48;
+const INTERNAL_REQUEST_ID_MIN: u64 = 1 << 48;
 
 /// Totals of a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -115,7 +115,7 @@ pub(crate) struct Checks {
     /// The member that was elected in each term.
     leaders: BTreeMap<u64, u64>,
     /// The process that acted as the leader of each term: how many times its machine had started a member.
-    leader_lives: BTreeMap<u64, u64>,
+    leader_incarnations: BTreeMap<u64, u64>,
     /// The members that have applied their own removal, and whether each was the leader at that time.
     pub(crate) removed: BTreeMap<u64, bool>,
     hashes: BTreeMap<(i64, i64), u32>,
@@ -183,10 +183,10 @@ impl Checks {
 
     /// Checks that only one process sends or commits entries as the leader of `term`. A sole voter that crashes before
     /// its vote is on disk wins the same term again, which is safe only if the first process has done neither.
-    pub(crate) fn acts_as_leader(&mut self, id: u64, life: u64, term: u64) {
+    pub(crate) fn acts_as_leader(&mut self, id: u64, incarnation: u64, term: u64) {
         self.elected(id, term);
-        let first = *self.leader_lives.entry(term).or_insert(life);
-        assert_eq!(first, life, "two processes lead one term: member {id}, term {term}");
+        let first = *self.leader_incarnations.entry(term).or_insert(incarnation);
+        assert_eq!(first, incarnation, "two processes lead one term: member {id}, term {term}");
     }
 
     /// Records and checks the entries that member `id` has applied.
@@ -203,7 +203,7 @@ impl Checks {
                 self.follow(&entry, error, now);
             }
         }
-        for records in journal.records.chunk_by(|one, other| one.0.main == other.0.main) {
+        for records in journal.records.chunk_by(|left, right| left.0.main == right.0.main) {
             let revision = records[0].0.main;
             let events = records.iter().map(event).collect::<Vec<_>>();
             let first = self.history.entry(revision).or_insert_with(|| events.clone());
@@ -218,14 +218,19 @@ impl Checks {
             return;
         }
         let request = InternalRaftRequest::decode(entry.data.clone());
-        if let Some(id) = request.as_ref().ok().and_then(|of| of.header.as_ref()).map(|of| of.id) {
+        if let Some(id) = request
+            .as_ref()
+            .ok()
+            .and_then(|request| request.header.as_ref())
+            .map(|header| header.id)
+        {
             let is_first = self.requests.insert(id);
             assert!(is_first, "a request is applied twice: {id:x}, index {}", entry.index);
         }
         if error.is_some() {
             return;
         }
-        let request = request.expect("a request");
+        let request = request.expect("the entry decodes as a request");
         self.outcome.checkpoints += u64::from(request.lease_checkpoint.is_some());
         for checkpoint in request.lease_checkpoint.iter().flat_map(|all| &all.checkpoints) {
             self.check_checkpoint(checkpoint, now);
@@ -240,7 +245,8 @@ impl Checks {
             *lease = Lease { until: Some(until), changes: lease.changes + 1, ..Lease::default() };
         }
         if let Some(revoke) = request.lease_revoke {
-            let has_expired = request.header.is_some_and(|header| header.id >= OWN_IDS);
+            let has_expired =
+                request.header.is_some_and(|header| header.id >= INTERNAL_REQUEST_ID_MIN);
             let id = revoke.id;
             let lease = self.leases.entry(revoke.id).or_default();
             let until = lease.until.expect("only a lease that exists is revoked");
@@ -271,9 +277,9 @@ impl Checks {
 
     /// Forgets the entries after `index` and the revisions after `revision`, which a forced cluster replaces.
     pub(crate) fn forget_after(&mut self, index: u64, revision: i64) {
-        self.effects.retain(|at, _| *at <= index);
-        self.states.retain(|at, _| *at <= index);
-        self.history.retain(|at, _| *at <= revision);
+        self.effects.retain(|key, _| *key <= index);
+        self.states.retain(|key, _| *key <= index);
+        self.history.retain(|key, _| *key <= revision);
         self.seen = self.seen.min(revision);
     }
 
@@ -302,8 +308,8 @@ impl Checks {
 
     /// Returns the leases that were due to expire before `before`.
     pub(crate) fn overdue(&self, before: Duration) -> Vec<i64> {
-        let is_over = |lease: &Lease| lease.until.is_some_and(|until| until < before);
-        self.leases.iter().filter(|(_, lease)| is_over(lease)).map(|(id, _)| *id).collect()
+        let is_expired = |lease: &Lease| lease.until.is_some_and(|until| until < before);
+        self.leases.iter().filter(|(_, lease)| is_expired(lease)).map(|(id, _)| *id).collect()
     }
 
     /// Checks the checksum of member `id`'s state at `index` against the other members.
@@ -317,17 +323,17 @@ impl Checks {
 
     /// Checks the hash that member `id` computed for a compaction against the other members.
     pub(crate) fn compaction_hash(&mut self, id: u64, hash: &KvHash) {
-        let at = (hash.revision, hash.compact_revision);
-        let first = *self.hashes.entry(at).or_insert(hash.hash);
+        let revisions = (hash.revision, hash.compact_revision);
+        let first = *self.hashes.entry(revisions).or_insert(hash.hash);
         assert_eq!(
             first, hash.hash,
             "hashes of a compaction differ: member {id}, revision {}",
-            at.0
+            revisions.0
         );
     }
 
     /// Records that a client got a response from a member that had applied `index`.
-    pub(crate) fn answered(&mut self, index: u64, revision: i64) {
+    pub(crate) fn record_response(&mut self, index: u64, revision: i64) {
         self.acknowledged = self.acknowledged.max(index);
         self.seen = self.seen.max(revision);
         self.outcome.responses += 1;
@@ -349,13 +355,18 @@ impl Checks {
         self.outcome.reads += 1;
     }
 
-    /// Returns the events at the revisions `from..=upto` whose keys satisfy `has`.
-    pub(crate) fn events(&self, from: i64, upto: i64, has: impl Fn(&Bytes) -> bool) -> Vec<Event> {
-        if from > upto {
+    /// Returns the events at the revisions `from..=up_to` whose keys satisfy `matches_key`.
+    pub(crate) fn events(
+        &self,
+        from: i64,
+        up_to: i64,
+        matches_key: impl Fn(&Bytes) -> bool,
+    ) -> Vec<Event> {
+        if from > up_to {
             return Vec::new();
         }
-        let events = self.history.range(from..=upto).flat_map(|(_, events)| events);
-        let matches = |event: &&Event| event.kv.as_ref().is_some_and(|kv| has(&kv.key));
+        let events = self.history.range(from..=up_to).flat_map(|(_, events)| events);
+        let matches = |event: &&Event| event.kv.as_ref().is_some_and(|kv| matches_key(&kv.key));
         events.filter(matches).cloned().collect()
     }
 

@@ -28,14 +28,14 @@ pub(crate) struct Client {
     installs_snapshot: Rc<Cell<bool>>,
 }
 
-pub(crate) fn spawn<F>(up: &Running, client: impl FnOnce(Arc<MemberState>) -> F) -> Client
+pub(crate) fn spawn<F>(running: &Running, client: impl FnOnce(Arc<MemberState>) -> F) -> Client
 where
     F: Future<Output = Result<(), String>> + 'static,
 {
     Client {
-        member_id: up.member.state.member_id,
-        task: up.tasks.spawn_local(client(Arc::clone(&up.member.state))),
-        installs_snapshot: Rc::clone(&up.installs_snapshot),
+        member_id: running.member.state.member_id,
+        task: running.tasks.spawn_local(client(Arc::clone(&running.member.state))),
+        installs_snapshot: Rc::clone(&running.installs_snapshot),
     }
 }
 
@@ -45,8 +45,8 @@ where
 /// Panics if the client has failed, or its member has stopped.
 pub(crate) fn has_ended(client: &mut Client) -> bool {
     let polled = Pin::new(&mut client.task).poll(&mut Context::from_waker(Waker::noop()));
-    let Poll::Ready(ended) = polled else { return false };
-    match ended {
+    let Poll::Ready(result) = polled else { return false };
+    match result {
         Ok(Ok(())) => {}
         Err(error) if error.is_cancelled() && client.installs_snapshot.get() => {
             Exemption::RequestEndedBySnapshot.count();
@@ -76,7 +76,7 @@ impl Running {
             let waited = tokio::time::timeout(member.config.request_timeout(), outcome).await;
             if let Ok(Ok(outcome)) = waited {
                 let index = member.raft.log_position().applied;
-                observer.checks.borrow_mut().answered(index, outcome.revision);
+                observer.checks.borrow_mut().record_response(index, outcome.revision);
             }
         });
     }

@@ -27,7 +27,7 @@ use prost::Message as _;
 use tokio::time::{sleep, timeout};
 
 use crate::clients::{has_ended, spawn};
-use crate::cluster::{Cluster, HANGS, is_voter};
+use crate::cluster::{Cluster, HANG_DELAY, is_voter};
 use crate::exemptions::Exemption;
 use crate::host::{Delays, Running};
 use crate::world::{Observer, STARVED_STEPS, World};
@@ -37,14 +37,14 @@ use crate::{branches, full_volume};
 const ROUND_TRIPS_MIN: u32 = 5;
 
 /// The leases that one client keeps alive, and their shortest TTL.
-const KEPT: std::ops::Range<i64> = 100..200;
-const KEPT_TTL: Duration = Duration::from_secs(10);
+const RENEWED_LEASES: std::ops::Range<i64> = 100..200;
+const RENEWED_TTL: Duration = Duration::from_secs(10);
 /// The shortest TTL, in election timeouts, for which the manual promises that a lease outlasts a failover.
 const TTL_ELECTIONS_MIN: u32 = 10;
 /// Leases that the same client renews only once, just after they have expired.
-const EXPIRING: std::ops::Range<i64> = 200..205;
+const EXPIRING_LEASES: std::ops::Range<i64> = 200..205;
 /// The interval at which etcd's client resends unanswered renewals.
-const RESEND: Duration = Duration::from_millis(500);
+const RESEND_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The size of each value. A few such values fill [`MEMORY_BYTES`].
 const VALUE_BYTES: usize = 1000;
@@ -100,26 +100,26 @@ struct Bounds {
 }
 
 impl Bounds {
-    fn goes_on(&self) -> bool {
+    fn is_running(&self) -> bool {
         self.observer.now() < self.until
     }
 
     async fn check<T, E: std::fmt::Debug>(
         &self,
-        what: &str,
+        operation: &str,
         request: impl Future<Output = Result<T, E>>,
     ) -> Result<Option<T>, String> {
         let began = self.observer.now();
         let result = request.await;
-        let took = self.observer.now() - began;
+        let elapsed = self.observer.now() - began;
         if began >= self.from {
             self.observer.checks.borrow_mut().outcome.timed += 1;
-            if result.is_err() || took > self.request {
+            if result.is_err() || elapsed > self.request {
                 let fault = self.fault;
                 let bound = self.request;
                 let error = result.err();
                 return Err(format!(
-                    "a {what} is late: {fault:?}, {took:?} for {bound:?}, {error:?}"
+                    "a {operation} is late: {fault:?}, took {elapsed:?}, limit {bound:?}, {error:?}"
                 ));
             }
         }
@@ -130,7 +130,8 @@ impl Bounds {
 /// Runs clients on a settled cluster, with a random fault.
 pub(crate) fn check(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     cluster.world.checks().compares_states = false;
-    let members = cluster.leader().expect("the cluster works").member.state.cluster.members().len();
+    let members =
+        cluster.leader().expect("the cluster has a leader").member.state.cluster.members().len();
     if members == 1 && rng.chance(30) {
         full_volume::check(cluster, rng.chance(50), rng.next_u64());
     } else {
@@ -144,12 +145,12 @@ pub(crate) fn check(cluster: &mut Cluster<'_>, rng: &mut Rng) {
         }
         serve(cluster, fault, rng);
     }
-    cluster.calm();
+    cluster.expect_recovery();
 }
 
 /// Returns whether the manual promises prompt responses while one member is faulty.
 fn tolerates_a_fault(cluster: &Cluster<'_>) -> bool {
-    let leader = cluster.leader().expect("the cluster works");
+    let leader = cluster.leader().expect("the cluster has a leader");
     let voters = cluster.hosts.iter().filter(|host| is_voter(leader, host.id)).count();
     let world = &cluster.world;
     voters >= 3 && world.config.election_timeout >= ROUND_TRIPS_MIN * world.round_trip()
@@ -162,7 +163,7 @@ fn round(world: &World) -> Duration {
 
 /// Runs clients while one member has `fault`.
 pub(crate) fn serve(cluster: &mut Cluster<'_>, fault: Fault, rng: &mut Rng) {
-    let leader = &cluster.leader().expect("the cluster works").member;
+    let leader = &cluster.leader().expect("the cluster has a leader").member;
     let term = leader.node().term();
     let members = leader.state.cluster.read().members.clone();
     let leader = leader.state.member_id;
@@ -176,19 +177,20 @@ pub(crate) fn serve(cluster: &mut Cluster<'_>, fault: Fault, rng: &mut Rng) {
     let healthy: Vec<u64> = all.iter().copied().filter(|id| *id != faulty).collect();
     let is_replaced = !outage(&cluster.world, fault).is_zero();
     let promised = TTL_ELECTIONS_MIN * cluster.world.config.election_timeout;
-    let ttl = if is_replaced { KEPT_TTL.max(promised) } else { KEPT_TTL };
+    let ttl = if is_replaced { RENEWED_TTL.max(promised) } else { RENEWED_TTL };
     grant_leases(cluster, ttl);
     let bounds = bounds(&cluster.world, fault, ttl);
-    let up = |id: u64| cluster.hosts[id as usize - 1].up.as_ref().expect("all members run");
-    let watches: Vec<Stream> = all.iter().map(|id| watch(up(*id))).collect();
+    let running =
+        |id: u64| cluster.hosts[id as usize - 1].running.as_ref().expect("all members are running");
+    let watches: Vec<Stream> = all.iter().map(|id| watch(running(*id))).collect();
     // A slow leader must still renew the leases of its own clients, so the client may run on the leader too.
     let is_slow =
         matches!(fault, Fault::SlowLeaderLog | Fault::VerySlowLeaderLog | Fault::SlowLeaderStore);
-    let keeper = up(rng.pick(if is_slow { &all } else { &healthy }));
+    let keeper = running(rng.pick(if is_slow { &all } else { &healthy }));
     let mut clients = vec![spawn(keeper, |member| keep_alive(member, bounds.clone()))];
     for id in &healthy {
         let seed = rng.next_u64();
-        clients.push(spawn(up(*id), |member| write_and_read(member, bounds.clone(), seed)));
+        clients.push(spawn(running(*id), |member| write_and_read(member, bounds.clone(), seed)));
     }
     begin(cluster, fault, leader, follower);
     if fault == Fault::FollowerReturns {
@@ -200,8 +202,8 @@ pub(crate) fn serve(cluster: &mut Cluster<'_>, fault: Fault, rng: &mut Rng) {
         clients.retain_mut(|client| !has_ended(client));
         clients.is_empty()
     });
-    let now = cluster.leader().map(|up| up.member.node().term());
-    assert!(is_replaced || now == Some(term), "there was an election: {fault:?}");
+    let current_term = cluster.leader().map(|running| running.member.node().term());
+    assert!(is_replaced || current_term == Some(term), "there was an election: {fault:?}");
 }
 
 fn bounds(world: &World, fault: Fault, ttl: Duration) -> Bounds {
@@ -209,7 +211,7 @@ fn bounds(world: &World, fault: Fault, ttl: Duration) -> Bounds {
     let hands_over_late = fault == Fault::VerySlowLeaderLog;
     let request = request_time(world) + handover_time(world) * u32::from(hands_over_late);
     let from = world.now() + outage(world, fault);
-    let until = (from + 8 * request_time(world)).max(world.now() + ttl + KEPT_TTL);
+    let until = (from + 8 * request_time(world)).max(world.now() + ttl + RENEWED_TTL);
     Bounds { fault, request, ttl, from, until, observer: world.observer.clone() }
 }
 
@@ -258,19 +260,21 @@ fn begin(cluster: &mut Cluster<'_>, fault: Fault, leader: u64, follower: u64) {
         Fault::None => {}
         Fault::StarvedLeader => cluster.world.starved.push(cluster.hosts[leader].id),
         Fault::LeaderLosesLargeMessages => {
-            cluster.world.narrow.push(cluster.hosts[leader].id);
+            cluster.world.low_mtu_members.push(cluster.hosts[leader].id);
             cluster.put_large();
         }
         // An append can wait for two writes. It is then late for less than the shortest election timeout.
         Fault::SlowLeaderLog => delays.log = APPEND_LATE * 7 / 10,
         Fault::VerySlowLeaderLog => delays.log = APPEND_LATE * 13 / 10,
         Fault::SlowLeaderStore => (delays.store_write, delays.store_read) = (slow, slow),
-        Fault::HangingLeaderLog => delays.log = HANGS,
-        Fault::HangingLeaderFlusher => delays.store_write = HANGS,
-        Fault::HangingLeaderStore => (delays.store_write, delays.store_read) = (HANGS, HANGS),
+        Fault::HangingLeaderLog => delays.log = HANG_DELAY,
+        Fault::HangingLeaderFlusher => delays.store_write = HANG_DELAY,
+        Fault::HangingLeaderStore => {
+            (delays.store_write, delays.store_read) = (HANG_DELAY, HANG_DELAY)
+        }
         Fault::HangingFollower => {
             cluster.hosts[follower].delays =
-                Delays { log: HANGS, store_write: HANGS, store_read: HANGS };
+                Delays { log: HANG_DELAY, store_write: HANG_DELAY, store_read: HANG_DELAY };
         }
         Fault::FollowerReturns => {
             delays.store_write = slow;
@@ -279,11 +283,11 @@ fn begin(cluster: &mut Cluster<'_>, fault: Fault, leader: u64, follower: u64) {
     }
     let leader = &mut cluster.hosts[leader];
     leader.delays = delays;
-    if delays.store_write == HANGS {
+    if delays.store_write == HANG_DELAY {
         leader
-            .up
+            .running
             .as_ref()
-            .expect("it runs")
+            .expect("the member is running")
             .member
             .state
             .internals()
@@ -296,29 +300,34 @@ fn begin(cluster: &mut Cluster<'_>, fault: Fault, leader: u64, follower: u64) {
 fn return_follower(cluster: &mut Cluster<'_>, follower: u64) {
     cluster.run_for(Duration::from_secs(7));
     let missed = cluster.leader().expect("the leader stays").member.node().commit();
-    let at = follower as usize - 1;
-    cluster.hosts[at].start(&mut cluster.world);
+    let index = follower as usize - 1;
+    cluster.hosts[index].start(&mut cluster.world);
     let limit = 8 * (cluster.world.config.heartbeat_interval + cluster.world.round_trip());
     cluster.run_until(limit, "a follower does not catch up", |cluster| {
-        cluster.hosts[at].up.as_ref().is_some_and(|up| up.member.applied() >= missed)
+        cluster.hosts[index]
+            .running
+            .as_ref()
+            .is_some_and(|running| running.member.applied() >= missed)
     });
 }
 
-fn grant_leases(cluster: &mut Cluster<'_>, kept_ttl: Duration) {
-    for id in KEPT.chain(EXPIRING) {
-        let ttl = if KEPT.contains(&id) { kept_ttl.as_secs() as i64 } else { 1 };
+fn grant_leases(cluster: &mut Cluster<'_>, renewed_ttl: Duration) {
+    for id in RENEWED_LEASES.chain(EXPIRING_LEASES) {
+        let ttl = if RENEWED_LEASES.contains(&id) { renewed_ttl.as_secs() as i64 } else { 1 };
         let lease_grant = Some(pb::LeaseGrantRequest { id, ttl });
         cluster.propose_as_root(InternalRaftRequest { lease_grant, ..Default::default() });
     }
     cluster.eventually("no lease is granted", |cluster| {
-        cluster.leader().is_some_and(|up| up.member.state.leases.lessor().exists(EXPIRING.end - 1))
+        cluster.leader().is_some_and(|running| {
+            running.member.state.leases.lessor().exists(EXPIRING_LEASES.end - 1)
+        })
     });
 }
 
 /// Opens a watch with `prev_kv`, as Kubernetes does. This forces the apply thread to read each key's previous value.
-fn watch(up: &Running) -> Stream {
+fn watch(running: &Running) -> Stream {
     let limits = Limits { outbox_bytes: 1 << 20, fragment_bytes: 2 << 20, group: 0 };
-    let stream = up.member.state.hub.open_stream(limits);
+    let stream = running.member.state.hub.open_stream(limits);
     let key = "load/".into();
     let range_end = "load0".into();
     let request = pb::WatchCreateRequest { key, range_end, prev_kv: true, ..Default::default() };
@@ -334,7 +343,7 @@ fn drop_events(stream: &Stream) {
 
 async fn write_and_read(member: Arc<MemberState>, bounds: Bounds, seed: u64) -> Result<(), String> {
     let mut rng = Rng::new(seed);
-    while bounds.goes_on() {
+    while bounds.is_running() {
         let key = format!("load/{}", rng.below(20)).into();
         let value = rng.bytes(VALUE_BYTES).into();
         let put = pb::PutRequest { key, value, ..Default::default() }.encode_to_vec();
@@ -343,7 +352,7 @@ async fn write_and_read(member: Arc<MemberState>, bounds: Bounds, seed: u64) -> 
             outcome.result.map(|_| outcome.revision)
         };
         if let Some(revision) = bounds.check("write", write).await? {
-            bounds.observer.checks.borrow_mut().answered(0, revision);
+            bounds.observer.checks.borrow_mut().record_response(0, revision);
         }
         let sent = bounds.observer.checks.borrow().send_read();
         if bounds.check("read", member.reads.wait_for_linearizable_read()).await?.is_some() {
@@ -372,28 +381,32 @@ async fn keep_alive(member: Arc<MemberState>, bounds: Bounds) -> Result<(), Stri
     );
     let began = observer.now();
     // When each lease was last renewed.
-    let mut renewed: BTreeMap<i64, Duration> = KEPT.map(|id| (id, began)).collect();
+    let mut renewed: BTreeMap<i64, Duration> = RENEWED_LEASES.map(|id| (id, began)).collect();
     let mut expire_at = Some(began + Duration::from_secs(observer.checks.borrow().min_ttl as u64));
     let mut renewals = Renewals::new(Arc::clone(&member));
     let mut responses = Vec::new();
-    while bounds.goes_on() {
+    while bounds.is_running() {
         let now = observer.now();
         if let Some((id, at)) = renewed.iter().find(|(_, at)| now > **at + ttl) {
             // The renewal waits for one write, which may follow the write of a checkpoint.
             let is_overdue = now > bounds.from.max(*at + ttl) + 2 * bounds.request;
             if !(has_checkpoints && has_slow_disk) || is_overdue {
                 let fault = bounds.fault;
-                return Err(format!("a client gives its lease up: {fault:?}, {id} since {at:?}"));
+                return Err(format!(
+                    "a lease is not renewed within its TTL: {fault:?}, {id} since {at:?}"
+                ));
             }
             Exemption::LateCheckpointedRenewal.count();
         }
         let mut ids: Vec<i64> =
-            expire_at.take_if(|at| *at <= now).into_iter().flat_map(|_| EXPIRING).collect();
+            expire_at.take_if(|at| *at <= now).into_iter().flat_map(|_| EXPIRING_LEASES).collect();
         ids.extend(renewed.iter().filter(|(_, at)| now >= **at + ttl / 3).map(|(id, _)| *id));
         renewals.add(&ids);
         let receive = async {
             while renewals.next(&mut responses).await.is_ok() {
-                for response in responses.drain(..).filter(|response| KEPT.contains(&response.id)) {
+                for response in
+                    responses.drain(..).filter(|response| RENEWED_LEASES.contains(&response.id))
+                {
                     if response.ttl == 0 {
                         return Err(format!(
                             "a renewed lease has ended: {:?}, {}",
@@ -405,10 +418,10 @@ async fn keep_alive(member: Arc<MemberState>, bounds: Bounds) -> Result<(), Stri
             }
             Ok(())
         };
-        if let Ok(ended) = timeout(RESEND, receive).await {
-            ended?;
+        if let Ok(result) = timeout(RESEND_INTERVAL, receive).await {
+            result?;
             // The stream has ended with an error. The client opens another one.
-            sleep(RESEND).await;
+            sleep(RESEND_INTERVAL).await;
             renewals = Renewals::new(Arc::clone(&member));
         }
     }

@@ -238,7 +238,11 @@ impl Usage {
 /// Returns the anchor of a Markdown heading, or `None` for any other line.
 fn anchor(line: &str) -> Option<String> {
     let heading = line.strip_prefix('#')?.trim_start_matches('#').trim().replace(' ', "-");
-    Some(heading.to_lowercase().replace(|sign: char| !sign.is_alphanumeric() && sign != '-', ""))
+    Some(
+        heading
+            .to_lowercase()
+            .replace(|character: char| !character.is_alphanumeric() && character != '-', ""),
+    )
 }
 
 #[test]

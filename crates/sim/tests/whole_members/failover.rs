@@ -26,19 +26,21 @@ pub(crate) fn check(cluster: &mut Cluster<'_>, kills: usize, rng: &mut Rng) {
     let limit = 2 * config.request_timeout();
     let until = Instant::now() + 2 * bound + config.election_timeout;
     let mut clients = Vec::new();
-    for up in cluster.running() {
+    for running in cluster.running() {
         for pause in [world.step_time(), config.heartbeat_interval] {
-            clients.push(spawn(up, |member| write_and_read(member, pause, bound, until)));
+            clients.push(spawn(running, |member| write_and_read(member, pause, bound, until)));
         }
     }
     (0..4 + rng.below(8)).for_each(|_| cluster.step());
     for _ in 0..kills {
-        cluster.run_until(limit, "nobody leads", |cluster| cluster.leader().is_some());
+        cluster.run_until(limit, "no leader is elected", |cluster| cluster.leader().is_some());
         // Followers cannot notice the loss of a leader that they have not heard from yet.
-        (0..=cluster.world.distance + rng.below_u64(3)).for_each(|_| cluster.step());
-        let at = cluster.leader().expect("it was just elected").member.state.member_id as usize - 1;
-        clients.retain_mut(|client| !has_ended(client) && client.member_id != cluster.hosts[at].id);
-        cluster.hosts[at].crash(0, &cluster.world);
+        (0..=cluster.world.latency_steps + rng.below_u64(3)).for_each(|_| cluster.step());
+        let index =
+            cluster.leader().expect("the cluster has a leader").member.state.member_id as usize - 1;
+        clients
+            .retain_mut(|client| !has_ended(client) && client.member_id != cluster.hosts[index].id);
+        cluster.hosts[index].crash(0, &cluster.world);
     }
     cluster.run_until(limit + 2 * bound, "a client hangs", |_| {
         clients.retain_mut(|client| !has_ended(client));
@@ -60,10 +62,10 @@ async fn write_and_read(
             member.reads.wait_for_linearizable_read()
         );
         let error = written.err().or(read.err());
-        let took = began.elapsed();
-        if error.is_some() || took > bound {
+        let elapsed = began.elapsed();
+        if error.is_some() || elapsed > bound {
             return Err(format!(
-                "a client notices the failover: {took:?} for {bound:?}, {error:?}"
+                "a client notices the failover: took {elapsed:?}, limit {bound:?}, {error:?}"
             ));
         }
         sleep(pause).await;

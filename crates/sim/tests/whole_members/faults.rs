@@ -8,7 +8,7 @@ use etched_fuzz::Rng;
 use etched_member::state::config::Config;
 use etched_proto::etcdserverpb as pb;
 
-use crate::cluster::{Cluster, HANGS, with_clock};
+use crate::cluster::{Cluster, HANG_DELAY, with_clock};
 use crate::deadlines::{Fault, serve};
 use crate::world::{Timing, World};
 use crate::{failover, full_volume};
@@ -26,7 +26,7 @@ pub(crate) fn run(
 ) {
     let test = |cluster: &mut Cluster<'_>, rng: &mut Rng| {
         test(cluster, rng);
-        cluster.calm();
+        cluster.expect_recovery();
     };
     run_with(members, timing, seed, |_| (), test);
 }
@@ -51,7 +51,7 @@ pub(crate) fn run_with(
         config.lease_checkpoint_interval = etched_lease::CHECKPOINT_INTERVAL;
         configure(config);
         let mut cluster = Cluster::new(world, members, runtime);
-        cluster.calm();
+        cluster.expect_recovery();
         test(&mut cluster, &mut rng);
     });
 }
@@ -83,15 +83,16 @@ fn reads_succeed_with_a_600_ms_round_trip() {
 #[test]
 fn paused_leader_serves_no_stale_read() {
     run(3, ROUND_TRIP_150_MS, 1, |cluster, _| {
-        let leader = |cluster: &Cluster<'_>| cluster.leader().map(|up| up.member.state.member_id);
+        let leader =
+            |cluster: &Cluster<'_>| cluster.leader().map(|running| running.member.state.member_id);
         let old = leader(cluster).unwrap();
         let limit = cluster.world.config.request_timeout();
-        let at = old as usize - 1;
-        cluster.hosts[at].sleeps_until = cluster.world.step + 400;
+        let index = old as usize - 1;
+        cluster.hosts[index].paused_until = cluster.world.step + 400;
         cluster.run_until(limit, "no election", |cluster| leader(cluster) != Some(old));
         cluster.put();
         cluster.run_until(limit, "no write", |cluster| cluster.world.checks().seen > 1);
-        cluster.hosts[at].up.as_ref().unwrap().read(&cluster.world);
+        cluster.hosts[index].running.as_ref().unwrap().read(&cluster.world);
         cluster.run_until(3 * limit, "no read", |cluster| cluster.world.checks().outcome.reads > 0);
     });
 }
@@ -119,11 +120,13 @@ fn lease_renewal_does_not_wait_for_unapplied_entries() {
         cluster.propose_as_root(pb::InternalRaftRequest { lease_grant, ..Default::default() });
         cluster
             .run_until(second, "no lease", |cluster| cluster.world.checks().outcome.responses > 0);
-        let at = cluster.leader().unwrap().member.state.member_id as usize - 1;
-        cluster.hosts[at].delays.log = 3 * second;
+        let index = cluster.leader().unwrap().member.state.member_id as usize - 1;
+        cluster.hosts[index].delays.log = 3 * second;
         cluster.put();
         let is_behind = |cluster: &mut Cluster<'_>| {
-            cluster.leader().is_some_and(|up| up.member.applied() < up.member.node().commit())
+            cluster
+                .leader()
+                .is_some_and(|running| running.member.applied() < running.member.node().commit())
         };
         cluster.run_until(second, "no commit", is_behind);
         cluster.leader().unwrap().renew(&cluster.world);
@@ -150,7 +153,7 @@ fn leader_with_a_hanging_store_transfers_leadership() {
 }
 
 pub(crate) fn term(cluster: &Cluster<'_>) -> u64 {
-    cluster.leader().expect("the cluster works").member.node().term()
+    cluster.leader().expect("the cluster has a leader").member.node().term()
 }
 
 #[test]
@@ -170,29 +173,29 @@ fn degraded_leader_is_replaced_in_one_election_without_losing_leases() {
 #[test]
 fn leader_stays_if_no_follower_is_healthier() {
     /// Injects a fault, given the ids of the leader and its followers.
-    type Trouble = fn(&mut Cluster<'_>, [u64; 3]);
-    let troubles: [Trouble; 7] = [
+    type InjectFault = fn(&mut Cluster<'_>, [u64; 3]);
+    let faults: [InjectFault; 7] = [
         |cluster, all| cluster.world.starved = all.into(),
         |cluster, all| cluster.world.starved = all[1..].into(),
-        |cluster, all| cluster.world.narrow = all.into(),
-        |cluster, all| cluster.world.narrow = all[..2].into(),
-        |cluster, all| cluster.world.narrow = all[2..].into(),
+        |cluster, all| cluster.world.low_mtu_members = all.into(),
+        |cluster, all| cluster.world.low_mtu_members = all[..2].into(),
+        |cluster, all| cluster.world.low_mtu_members = all[2..].into(),
         |cluster, all| {
-            all[1..].iter().for_each(|id| cluster.hosts[*id as usize - 1].delays.log = HANGS)
+            all[1..].iter().for_each(|id| cluster.hosts[*id as usize - 1].delays.log = HANG_DELAY)
         },
         |cluster, [leader, follower, _]| {
             cluster.world.starved.push(leader);
             cluster.hosts[follower as usize - 1].crash(0, &cluster.world);
         },
     ];
-    for (number, trouble) in troubles.into_iter().enumerate() {
+    for (number, inject) in faults.into_iter().enumerate() {
         run(3, ROUND_TRIP_150_MS, 1, |cluster, _| {
-            let leader = cluster.leader().expect("the cluster works").member.state.member_id;
+            let leader = cluster.leader().expect("the cluster has a leader").member.state.member_id;
             let before = term(cluster);
-            trouble(cluster, [leader, leader % 3 + 1, (leader + 1) % 3 + 1]);
+            inject(cluster, [leader, leader % 3 + 1, (leader + 1) % 3 + 1]);
             cluster.put_large();
             cluster.run_for(Duration::from_secs(30));
-            assert_eq!(term(cluster), before, "trouble {number}");
+            assert_eq!(term(cluster), before, "fault {number}");
         });
     }
 }
@@ -209,7 +212,7 @@ fn members_on_small_volumes_survive_a_random_workload() {
     let seeds = std::env::var("ETCHED_VOLUME_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
         eprintln!("seed {seed}");
-        run(1 + seed % 2 * 2, LOOPBACK, seed, full_volume::live);
+        run(1 + seed % 2 * 2, LOOPBACK, seed, full_volume::run_random_workload);
     }
 }
 
@@ -243,26 +246,26 @@ fn leader_with_an_overdue_quorum_does_not_expire_leases() {
         });
         let leader = cluster.leader().unwrap().member.state.member_id;
         for follower in cluster.hosts.iter_mut().filter(|host| host.id != leader) {
-            follower.sleeps_until = cluster.world.step + 200;
+            follower.paused_until = cluster.world.step + 200;
         }
-        let at = leader as usize - 1;
-        cluster.hosts[at].delays.log = HANGS;
+        let index = leader as usize - 1;
+        cluster.hosts[index].delays.log = HANG_DELAY;
         cluster.put_large();
         cluster.run_until(limit, "the quorum is not overdue", |cluster| {
-            cluster.leader().is_some_and(|up| up.member.node().is_quorum_overdue())
+            cluster.leader().is_some_and(|running| running.member.node().is_quorum_overdue())
         });
         // A hanging disk also delays expiry. Repair the disk, so that the last half second of the lease can pass.
-        cluster.hosts[at].repair_disks();
+        cluster.hosts[index].repair_disks();
         let due = cluster.world.now() + Duration::from_secs(1) + etched_lease::EXPIRY_PASS_INTERVAL;
         cluster.run_until(limit, "the leader stays without a quorum", |cluster| {
-            let node = cluster.hosts[at].up.as_ref().unwrap().member.node();
+            let node = cluster.hosts[index].running.as_ref().unwrap().member.node();
             let revokes = node.unapplied().any(|data| is_lease_revoke(&data));
-            assert!(!revokes, "a leader that hears no quorum revokes a lease");
+            assert!(!revokes, "a leader without contact to a quorum revokes a lease");
             !node.is_leader()
         });
         assert!(cluster.world.now() > due, "the leader has stepped down before the lease was due");
         cluster.run_until(3 * limit, "the lease does not expire", |cluster| {
-            cluster.running().all(|up| !up.member.state.leases.lessor().exists(7))
+            cluster.running().all(|running| !running.member.state.leases.lessor().exists(7))
         });
         assert_eq!(cluster.world.checks().outcome.expired, 1);
     });

@@ -1,6 +1,6 @@
 //! Checks that a database recovers from a full volume. The volume fills up with the keys of one lease, the lease ends,
-//! and the operator compacts the history and disarms the alarm. Writes must then work again. [`live`] does the same
-//! with random data and faults.
+//! and the operator compacts the history and disarms the alarm. Writes must then work again.
+//! [`run_random_workload`] does the same with random data and faults.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,11 +27,11 @@ const KEYS_PER_TXN: usize = 50;
 
 /// Runs the scenario on a single-member cluster. The lease is revoked if `is_revoked` is set, and expires otherwise.
 pub(crate) fn check(cluster: &mut Cluster<'_>, is_revoked: bool, seed: u64) {
-    let up = cluster.leader().expect("the cluster works");
-    let member = Arc::clone(&up.member.state);
+    let running = cluster.leader().expect("the cluster has a leader");
+    let member = Arc::clone(&running.member.state);
     cluster.hosts[member.member_id as usize - 1].disk.set_store_volume(VOLUME_BYTES);
-    let mut client = spawn(up, |member| fill(member, seed));
-    cluster.run_until(TTL, "a volume does not get full", |_| has_ended(&mut client));
+    let mut client = spawn(running, |member| fill(member, seed));
+    cluster.run_until(TTL, "a volume does not fill up", |_| has_ended(&mut client));
     if is_revoked {
         let lease_revoke = Some(pb::LeaseRevokeRequest { id: LEASE });
         cluster.propose_as_root(InternalRaftRequest { lease_revoke, ..Default::default() });
@@ -39,7 +39,7 @@ pub(crate) fn check(cluster: &mut Cluster<'_>, is_revoked: bool, seed: u64) {
     cluster.run_until(2 * TTL, "a lease does not end on a full volume", |_| {
         !member.leases.lessor().exists(LEASE)
     });
-    let mut client = spawn(cluster.leader().expect("it is alone"), compact);
+    let mut client = spawn(cluster.leader().expect("the single member is the leader"), compact);
     cluster.run_until(10 * TTL, "a compaction hangs on a full volume", |_| has_ended(&mut client));
     cluster.run_until(TTL, "a full volume stays full", |cluster| {
         let alarms = member.cluster.read().alarms.clone();
@@ -97,46 +97,52 @@ async fn compact(member: Arc<MemberState>) -> Result<(), String> {
 
 /// Repeatedly fills the volumes with values of random sizes, and frees some of the space. The cluster's checks verify
 /// that no member fails or loses an entry.
-pub(crate) fn live(cluster: &mut Cluster<'_>, rng: &mut Rng) {
+pub(crate) fn run_random_workload(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     cluster.hosts.iter().for_each(|host| host.disk.set_store_volume(2 * VOLUME_BYTES));
     for lease in LEASE..LEASE + 3 {
-        let at = rng.below(cluster.hosts.len());
+        let index = rng.below(cluster.hosts.len());
         let fault = rng.below(3);
         let seed = rng.next_u64();
         if fault == 0 {
-            cluster.hosts[at].disk.set_hidden_usage(2 * VOLUME_BYTES);
+            cluster.hosts[index].disk.set_hidden_usage(2 * VOLUME_BYTES);
         } else if fault == 1 && cluster.hosts.len() > 1 {
-            cluster.hosts[at].crash(seed, &cluster.world);
+            cluster.hosts[index].crash(seed, &cluster.world);
         }
-        finish(cluster, "a volume does not get full", |member| fill_at_random(member, lease, seed));
-        let keys = cluster.leader().expect("it has answered").member.state.reader.key_count();
+        finish(cluster, "a volume does not fill up", |member| fill_at_random(member, lease, seed));
+        let keys =
+            cluster.leader().expect("the cluster has a leader").member.state.reader.key_count();
         if fault == 2 {
-            cluster.hosts[at].crash(seed, &cluster.world);
+            cluster.hosts[index].crash(seed, &cluster.world);
         }
-        cluster.hosts[at].disk.set_hidden_usage(0);
-        if cluster.hosts[at].up.is_none() {
-            cluster.hosts[at].start(&mut cluster.world);
+        cluster.hosts[index].disk.set_hidden_usage(0);
+        if cluster.hosts[index].running.is_none() {
+            cluster.hosts[index].start(&mut cluster.world);
         }
         finish(cluster, "a full volume cannot be freed", |member| free(member, keys));
         let lease_revoke = Some(pb::LeaseRevokeRequest { id: lease });
         cluster.propose_as_root(InternalRaftRequest { lease_revoke, ..Default::default() });
         cluster.run_until(TTL, "a lease is not revoked", |cluster| {
-            cluster.leader().is_some_and(|up| !up.member.state.leases.lessor().exists(lease))
+            cluster
+                .leader()
+                .is_some_and(|running| !running.member.state.leases.lessor().exists(lease))
         });
         finish(cluster, "a compaction hangs", compact);
         cluster.run_until(2 * TTL, "a full volume stays full", |cluster| {
-            let Some(leader) = cluster.leader().map(|up| &up.member) else { return false };
-            let mut members = cluster.hosts.iter().flat_map(|host| &host.up).map(|up| &up.member);
+            let Some(leader) = cluster.leader().map(|running| &running.member) else {
+                return false;
+            };
+            let mut members =
+                cluster.hosts.iter().flat_map(|host| &host.running).map(|running| &running.member);
             let alarms = leader.state.cluster.read().alarms.clone();
             let is_free = alarms.is_empty()
-                && members.all(|one| {
-                    one.applied() == leader.applied() && one.state.space.check_quota(1).is_ok()
+                && members.all(|other| {
+                    other.applied() == leader.applied() && other.state.space.check_quota(1).is_ok()
                 });
             alarms.iter().for_each(|(member_id, alarm)| cluster.disarm(*member_id, *alarm));
             is_free
         });
         let mut last = (0, cluster.world.now());
-        cluster.run_until(2 * TTL, "an idle store does not come to rest", |cluster| {
+        cluster.run_until(2 * TTL, "an idle store keeps doing I/O", |cluster| {
             let operations: u64 =
                 cluster.hosts.iter().map(|host| host.disk.store_operations()).sum();
             if operations != last.0 {
@@ -148,13 +154,13 @@ pub(crate) fn live(cluster: &mut Cluster<'_>, rng: &mut Rng) {
 }
 
 /// Runs a client at the leader.
-fn finish<F>(cluster: &mut Cluster<'_>, what: &str, client: impl FnOnce(Arc<MemberState>) -> F)
+fn finish<F>(cluster: &mut Cluster<'_>, failure: &str, client: impl FnOnce(Arc<MemberState>) -> F)
 where
     F: Future<Output = Result<(), String>> + 'static,
 {
     cluster.run_until(TTL, "there is no leader", |cluster| cluster.leader().is_some());
-    let mut client = spawn(cluster.leader().expect("it leads"), client);
-    cluster.run_until(10 * TTL, what, |_| has_ended(&mut client));
+    let mut client = spawn(cluster.leader().expect("the cluster has a leader"), client);
+    cluster.run_until(10 * TTL, failure, |_| has_ended(&mut client));
 }
 
 /// Puts keys until a put is rejected. The first byte of each key assigns it to one of three groups: keys in group 0 are

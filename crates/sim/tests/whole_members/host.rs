@@ -35,14 +35,14 @@ use etched_wal::disk::Disk as _;
 use tokio::sync::watch;
 use tokio::task::LocalSet;
 
-use crate::cluster::has_left;
+use crate::cluster::is_removed;
 use crate::exemptions::Exemption;
 use crate::links::{Call, Link, Outbox};
 use crate::snapshots::{self, Body};
 use crate::state;
 use crate::world::World;
 
-pub(crate) type Failed = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub(crate) type Member = SteppedMember<SimDisk>;
 
 pub(crate) const DIRECTORY: &str = "/data/member/snap";
@@ -73,10 +73,10 @@ pub(crate) fn member_id(url: &str) -> u64 {
 }
 
 /// Returns whether a full disk caused this error. Startup passes on only the text of its errors.
-fn is_no_space(error: &Failed) -> bool {
-    let of_wal = std::io::Error::from_raw_os_error(libc::ENOSPC).to_string();
-    let of_database = etched_storage::Error::NoSpace { file: Default::default(), usable: true };
-    [of_wal, of_database.to_string()].iter().any(|text| error.to_string().contains(text))
+fn is_no_space(error: &BoxError) -> bool {
+    let wal_error = std::io::Error::from_raw_os_error(libc::ENOSPC).to_string();
+    let database_error = etched_storage::Error::NoSpace { file: Default::default(), usable: true };
+    [wal_error, database_error.to_string()].iter().any(|text| error.to_string().contains(text))
 }
 
 /// The time that a machine's disks need to complete the I/O of one turn.
@@ -94,15 +94,15 @@ pub(crate) struct Host {
     pub(crate) delays: Delays,
     /// Whether the WAL disk is full, in which case the member may stop.
     pub(crate) log_is_full: bool,
-    begins: InitialCluster,
-    pub(crate) up: Option<Running>,
-    pub(crate) lives: u64,
-    pub(crate) sleeps_until: u64,
+    initial_cluster: InitialCluster,
+    pub(crate) running: Option<Running>,
+    pub(crate) incarnations: u64,
+    pub(crate) paused_until: u64,
     /// The step at which the member stops permanently. It is set once another member has applied the removal, or when
     /// the member finds the removal in its own database at startup.
-    pub(crate) leaves_at: u64,
+    pub(crate) exits_at: u64,
     /// Whether the member was removed as the leader, and stopped before any reachable voter had applied the removal.
-    pub(crate) left_unnoticed: bool,
+    pub(crate) exited_unnoticed: bool,
     /// The step of the machine's last crash, if it is still refusing connections.
     pub(crate) refuses_from: u64,
     /// The last message of each type that the machine has received, if the network may duplicate it.
@@ -116,7 +116,7 @@ pub(crate) struct Running {
     tasks_woken: Arc<Woken>,
     pub(crate) member: Member,
     /// The number of times that this machine has started a member, including this run.
-    pub(crate) life: u64,
+    pub(crate) incarnation: u64,
     /// Set when this run ends in order to install a snapshot.
     pub(crate) installs_snapshot: Rc<Cell<bool>>,
     /// For each thread in [`THREADS`]: the disk that the thread is waiting for, and when the wait began.
@@ -141,28 +141,29 @@ impl Wake for Woken {
 
 impl Host {
     /// Creates a machine with an empty disk. A founding member's initial log lists all founding members.
-    pub(crate) fn new(id: u64, founders: u64) -> Self {
+    pub(crate) fn new(id: u64, initial_size: u64) -> Self {
         let disk = SimDisk::new();
         disk.create_dir(Path::new(DIRECTORY)).expect("an empty disk");
-        let first = (1..=founders).filter(|_| id <= founders).map(|id| cluster_member(id, false));
-        let first = first.collect();
+        let initial_members =
+            (1..=initial_size).filter(|_| id <= initial_size).map(|id| cluster_member(id, false));
+        let initial_members = initial_members.collect();
         let remotes = Vec::new();
         Self {
             id,
             disk,
             delays: Delays::default(),
             log_is_full: false,
-            begins: InitialCluster {
+            initial_cluster: InitialCluster {
                 member_id: id,
                 cluster_id: 7,
-                initial_members: first,
+                initial_members,
                 remotes,
             },
-            up: None,
-            lives: 0,
-            sleeps_until: 0,
-            leaves_at: u64::MAX,
-            left_unnoticed: false,
+            running: None,
+            incarnations: 0,
+            paused_until: 0,
+            exits_at: u64::MAX,
+            exited_unnoticed: false,
             refuses_from: NEVER,
             last_received: BTreeMap::new(),
         }
@@ -170,7 +171,7 @@ impl Host {
 
     /// The running member, unless it is paused.
     pub(crate) fn awake(&self, step: u64) -> Option<&Running> {
-        self.up.as_ref().filter(|_| self.sleeps_until <= step)
+        self.running.as_ref().filter(|_| self.paused_until <= step)
     }
 
     pub(crate) fn start(&mut self, world: &mut World) {
@@ -178,35 +179,42 @@ impl Host {
     }
 
     fn start_with(&mut self, received: &ReceivedSnapshots, world: &mut World) {
-        self.lives += 1;
+        self.incarnations += 1;
         match self.open(received, world) {
-            Ok(up) => self.up = Some(up),
+            Ok(running) => self.running = Some(running),
             Err(error) if error.to_string() == StartError::Removed.to_string() => {
                 let has_led = world.checks().removed.get(&self.id).copied();
                 let has_led = has_led.expect("a member that was never removed refuses to start");
-                self.left_unnoticed = has_led && self.leaves_at == u64::MAX;
-                self.leaves_at = world.step;
+                self.exited_unnoticed = has_led && self.exits_at == u64::MAX;
+                self.exits_at = world.step;
             }
-            Err(error) => self.failed("it does not start", &error, world),
+            Err(error) => self.failed("a member does not start", &error, world),
         }
     }
 
-    fn open(&self, received: &ReceivedSnapshots, world: &World) -> Result<Running, Failed> {
+    fn open(&self, received: &ReceivedSnapshots, world: &World) -> Result<Running, BoxError> {
         let outbox = Outbox::default();
-        let process = Environment {
+        let environment = Environment {
             links: peers::NetworkSetup::Other(Box::new(Link {
                 id: self.id,
                 outbox: outbox.clone(),
             })),
             flow: world.flow,
-            unix_time: world.now() + Duration::from_hours(self.lives),
+            unix_time: world.now() + Duration::from_hours(self.incarnations),
             seed: Some(world.seed),
             ..Environment::new(PeerClient::new(Link { id: self.id, outbox: outbox.clone() }), 1)
         };
         let open = |path: &Path, options| snapshots::open_store(&self.disk, path, options);
         let config = world.config.clone();
-        let begins = Some(&self.begins);
-        let parts = testing::open_member(&self.disk, &open, config, received, begins, process)?;
+        let initial_cluster = Some(&self.initial_cluster);
+        let parts = testing::open_member(
+            &self.disk,
+            &open,
+            config,
+            received,
+            initial_cluster,
+            environment,
+        )?;
         let state = Arc::clone(&parts.state);
         self.check_log_is_durable(&world.config.paths().wal)?;
         let mut member = SteppedMember::start(parts)?;
@@ -222,7 +230,7 @@ impl Host {
             tasks,
             tasks_woken: Arc::new(Woken(AtomicBool::new(true))),
             member,
-            life: self.lives,
+            incarnation: self.incarnations,
             installs_snapshot: Rc::default(),
             waits: Default::default(),
             outbox,
@@ -232,7 +240,7 @@ impl Host {
     }
 
     /// A member acknowledges the entries that it finds at startup, including those that a killed process had not synced.
-    fn check_log_is_durable(&self, wal: &Path) -> Result<(), Failed> {
+    fn check_log_is_durable(&self, wal: &Path) -> Result<(), BoxError> {
         for name in self.disk.list(wal)? {
             let path = wal.join(name);
             let is_segment = path.extension().is_some_and(|extension| extension == "wal");
@@ -246,9 +254,13 @@ impl Host {
     }
 
     /// Handles a member's failure, which is acceptable only if its disk has crashed or has refused a write.
-    pub(crate) fn failed(&mut self, what: &str, error: &Failed, world: &mut World) {
+    pub(crate) fn failed(&mut self, failure: &str, error: &BoxError, world: &mut World) {
         if !self.disk.has_crashed() {
-            assert!(self.log_is_full && is_no_space(error), "{what}: member {}: {error}", self.id);
+            assert!(
+                self.log_is_full && is_no_space(error),
+                "{failure}: member {}: {error}",
+                self.id
+            );
             Exemption::ExitOnFullWal.count();
         }
         self.crash(world.rng(self.id).next_u64(), world);
@@ -269,8 +281,8 @@ impl Host {
         self.refuses_from = if matches!(loss, Loss::Process) { world.step } else { NEVER };
         self.disk.restart(loss);
         // From here on, the old member cannot access any file.
-        self.up = None;
-        self.sleeps_until = 0;
+        self.running = None;
+        self.paused_until = 0;
     }
 
     /// Removes all disk delays and capacity limits.
@@ -282,10 +294,13 @@ impl Host {
     }
 
     pub(crate) fn receive(&mut self, packet: Packet<Body>, world: &mut World) {
-        let Some(member) = self.up.as_ref().map(|up| &up.member.state) else { return };
+        let Some(member) = self.running.as_ref().map(|running| &running.member.state) else {
+            return;
+        };
         let Packet { message, state } = packet;
         if let Some(body) = state {
-            let mark = announced_mark(&message).expect("it comes with a snapshot");
+            let mark =
+                announced_mark(&message).expect("a snapshot body comes with a snapshot message");
             match snapshots::take(&self.disk, member.internals().received, &mark, &body) {
                 Ok(()) => {}
                 // A snapshot that is ahead of its message is rejected, as is a snapshot that does not fit on the disk.
@@ -294,34 +309,39 @@ impl Host {
                     return;
                 }
                 Err(error) if is_no_space(&error) => return Exemption::NoSpaceForSnapshot.count(),
-                Err(error) => return self.failed("it does not take a snapshot", &error, world),
+                Err(error) => {
+                    return self.failed("a member cannot install a snapshot", &error, world);
+                }
             }
         } else if may_be_duplicated(&message) {
             self.last_received.insert(message.r#type(), message.clone());
         }
-        peers::receive(&member.raft, &member.peers, message).expect("few messages wait");
+        peers::receive(&member.raft, &member.peers, message).expect("the raft inbox has space");
     }
 
     /// Runs the member until all of its threads sleep. Returns its HTTP requests and responses.
     pub(crate) fn work(&mut self, world: &mut World) -> Vec<Call> {
-        let Some(up) = self.up.as_mut().filter(|_| self.sleeps_until <= world.step) else {
+        let Some(running) = self.running.as_mut().filter(|_| self.paused_until <= world.step)
+        else {
             return Vec::new();
         };
-        let worked = up.work(&self.disk, &self.delays, world).and_then(|()| up.send_all(world));
-        let must_restart = up.member.must_restart();
+        let worked =
+            running.work(&self.disk, &self.delays, world).and_then(|()| running.send_all(world));
+        let must_restart = running.member.must_restart();
         let worked = worked.and_then(|calls| match must_restart {
             true => self.restart_on_snapshot(world).map(|()| calls),
             false => Ok(calls),
         });
         worked.unwrap_or_else(|error| {
-            self.failed("it fails without a fault", &error, world);
+            self.failed("a member fails without an injected fault", &error, world);
             Vec::new()
         })
     }
 
     /// Restarts the member within the same process, to install a received snapshot.
-    fn restart_on_snapshot(&mut self, world: &mut World) -> Result<(), Failed> {
-        let Running { tasks, member, installs_snapshot, .. } = self.up.take().expect("it runs");
+    fn restart_on_snapshot(&mut self, world: &mut World) -> Result<(), BoxError> {
+        let Running { tasks, member, installs_snapshot, .. } =
+            self.running.take().expect("the member is running");
         installs_snapshot.set(true);
         let received = member.state.peers.take_received_snapshots();
         drop(tasks);
@@ -334,7 +354,7 @@ impl Host {
 }
 
 impl Running {
-    fn work(&mut self, disk: &SimDisk, delays: &Delays, world: &World) -> Result<(), Failed> {
+    fn work(&mut self, disk: &SimDisk, delays: &Delays, world: &World) -> Result<(), BoxError> {
         for _ in 0..TURNS_MAX {
             let mut worked = self.tasks_woken.0.swap(false, Ordering::Relaxed);
             if worked {
@@ -351,7 +371,7 @@ impl Running {
                 return Ok(());
             }
         }
-        panic!("a member never sleeps: {}", self.member.state.member_id);
+        panic!("a member is in a busy loop: {}", self.member.state.member_id);
     }
 
     /// Gives a thread a turn if it is ready to run. Returns whether it ran.
@@ -361,7 +381,7 @@ impl Running {
         disk: &SimDisk,
         delays: &Delays,
         world: &World,
-    ) -> Result<bool, Failed> {
+    ) -> Result<bool, BoxError> {
         let thread = THREADS[number];
         let now = world.now();
         let before_turn: Option<Wait> = match thread {
@@ -383,12 +403,12 @@ impl Running {
         if !(if before_turn.is_some() { has_waited } else { self.member.has_work(thread) }) {
             return Ok(false);
         }
-        let store = disk.store_operations();
-        let all = disk.operations();
+        let store_operations = disk.store_operations();
+        let operations = disk.operations();
         let result = self.member.run_once(thread);
-        if before_turn.is_none() && disk.store_operations() > store {
+        if before_turn.is_none() && disk.store_operations() > store_operations {
             self.waits[number] = Some((|delays| delays.store_read, now));
-        } else if thread == Thread::Raft && disk.operations() > all {
+        } else if thread == Thread::Raft && disk.operations() > operations {
             self.waits[number] = Some((|delays| delays.log, now));
         }
         self.check(thread, world)?;
@@ -396,10 +416,10 @@ impl Running {
     }
 
     /// Checks the entries applied in the last turn against the other members.
-    fn check(&mut self, thread: Thread, world: &World) -> Result<(), Failed> {
+    fn check(&mut self, thread: Thread, world: &World) -> Result<(), BoxError> {
         let id = self.member.state.member_id;
         let journal = self.member.take_journal();
-        let is_eighth =
+        let is_sampled_index =
             journal.entries.last().is_some_and(|(last, ..)| last.index.is_multiple_of(8));
         let mut checks = world.checks();
         checks.applied(id, journal, world.now());
@@ -407,13 +427,13 @@ impl Running {
         if node.is_leader() {
             checks.elected(id, node.term());
             if node.committed_in_term() {
-                checks.acts_as_leader(id, self.life, node.term());
+                checks.acts_as_leader(id, self.incarnation, node.term());
             }
         }
-        if has_left(self, id) {
+        if is_removed(self, id) {
             checks.left(id, node.term());
         }
-        if is_eighth && checks.compares_states && !self.member.node().is_installing() {
+        if is_sampled_index && checks.compares_states && !self.member.node().is_installing() {
             checks.state(id, self.member.applied(), state::sum(&self.member)?);
         }
         if thread == Thread::Jobs {

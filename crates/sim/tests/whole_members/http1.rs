@@ -17,11 +17,12 @@ pub(crate) async fn exchange(
 ) -> Option<Response<Bytes>> {
     let mut head = format!("{} {} HTTP/1.1\r\n", request.method(), request.uri());
     for (name, value) in request.headers() {
-        write!(head, "{name}: {}\r\n", value.to_str().expect("text")).expect("a string");
+        write!(head, "{name}: {}\r\n", value.to_str().expect("the header value is ASCII"))
+            .expect("writing to a String cannot fail");
     }
     let length = request.body().len();
     write!(head, "host: localhost\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n")
-        .expect("a string");
+        .expect("writing to a String cannot fail");
     socket.write_all(&[head.as_bytes(), request.body()].concat()).await.ok()?;
     if half_closes {
         socket.shutdown().await.ok()?;

@@ -19,12 +19,12 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::oneshot;
 
-use crate::host::{Failed, Running, member_id};
+use crate::host::{BoxError, Running, member_id};
 use crate::snapshots::Body;
 use crate::world::World;
 
 /// The maximum message size on a narrow link, which is a faulty link that drops all larger messages.
-pub(crate) const NARROW_BYTES: usize = 1400;
+pub(crate) const LOW_MTU_BYTES: usize = 1400;
 
 /// The messages that a member has sent, but that have not yet been passed to the simulated network.
 #[derive(Clone, Default)]
@@ -100,7 +100,7 @@ impl PeerHttp for Link {
 impl Running {
     /// Passes this member's outgoing messages to the network. Returns the member's outgoing HTTP requests and
     /// responses.
-    pub(crate) fn send_all(&mut self, world: &mut World) -> Result<Vec<Call>, Failed> {
+    pub(crate) fn send_all(&mut self, world: &mut World) -> Result<Vec<Call>, BoxError> {
         let sent = std::mem::take(&mut *self.outbox.0.lock());
         let mut calls = Vec::new();
         for sent in sent {
@@ -109,12 +109,14 @@ impl Running {
                 Sent::Snapshot(message, view) => self.send_snapshot(message, &view, world)?,
                 Sent::Call(call) => calls.push(*call),
                 Sent::Probe(to) => {
-                    let answered = world.step + 2 * world.distance;
-                    world.probes.push((answered, self.member.state.member_id, to));
+                    let response_step = world.step + 2 * world.latency_steps;
+                    world.probes.push((response_step, self.member.state.member_id, to));
                 }
             }
         }
-        for (_, to, arrived) in self.snapshots_sent.extract_if(.., |(at, ..)| *at <= world.step) {
+        for (_, to, arrived) in
+            self.snapshots_sent.extract_if(.., |(due_step, ..)| *due_step <= world.step)
+        {
             self.member.state.raft.send(Event::SnapshotSent(to, arrived));
         }
         Ok(calls)
@@ -124,15 +126,15 @@ impl Running {
         let to = message.to();
         let mut rng = world.rng(message.from());
         if matches!(message.r#type(), MessageType::MsgApp | MessageType::MsgHeartbeat) {
-            world.checks().acts_as_leader(message.from(), self.life, message.term());
+            world.checks().acts_as_leader(message.from(), self.incarnation, message.term());
         }
         self.check_acknowledgement(&message);
-        if world.is_narrow(message.from(), to) && message.encoded_len() > NARROW_BYTES {
+        if world.has_low_mtu(message.from(), to) && message.encoded_len() > LOW_MTU_BYTES {
             return;
         }
         let packet = Packet { message, state: None };
-        let takes = world.distance.saturating_sub(1);
-        if world.network.send(packet, world.step, takes, &mut rng).is_none() {
+        let delay_steps = world.latency_steps.saturating_sub(1);
+        if world.network.send(packet, world.step, delay_steps, &mut rng).is_none() {
             world.checks().outcome.lost_messages += 1;
             if rng.chance(30) {
                 self.member.state.raft.send(Event::Unreachable(to));
@@ -160,23 +162,30 @@ impl Running {
         mut message: Message,
         view: &View,
         world: &mut World,
-    ) -> Result<(), Failed> {
+    ) -> Result<(), BoxError> {
         let to = message.to();
         let mut rng = world.rng(message.from());
-        let index = announced_mark(&message).expect("the message of a snapshot").index;
+        let index = announced_mark(&message).expect("the message has snapshot metadata").index;
         // After a kill and restart, an etcd leader may announce a snapshot index that is lower than its database's
         // index.
         let is_ahead = std::mem::take(&mut world.next_snapshot_is_ahead)
             || world.network.faults.loss > 0 && index > 1 && rng.chance(25);
-        if is_ahead && let Some(at) = message.snapshot.as_mut().and_then(|of| of.metadata.as_mut())
+        if is_ahead
+            && let Some(metadata) =
+                message.snapshot.as_mut().and_then(|snapshot| snapshot.metadata.as_mut())
         {
-            at.index = Some(index - 1);
+            metadata.index = Some(index - 1);
             world.checks().outcome.snapshots_ahead += 1;
         }
         let state = Some(Body::new(view, rng.chance(50) && !is_ahead)?);
-        let takes = world.distance + rng.below_u64(8);
-        let arrives = world.network.send(Packet { message, state }, world.step, takes, &mut rng);
-        self.snapshots_sent.push((arrives.unwrap_or(world.step + takes), to, arrives.is_some()));
+        let delay_steps = world.latency_steps + rng.below_u64(8);
+        let arrival_step =
+            world.network.send(Packet { message, state }, world.step, delay_steps, &mut rng);
+        self.snapshots_sent.push((
+            arrival_step.unwrap_or(world.step + delay_steps),
+            to,
+            arrival_step.is_some(),
+        ));
         Ok(())
     }
 
@@ -198,7 +207,10 @@ impl Running {
                 Ok(response) => (StatusCode::OK, response.into()),
                 Err((status, reason)) => (status, reason.into()),
             };
-            let content = Ok(Response::builder().status(status).body(body).expect("a status"));
+            let content = Ok(Response::builder()
+                .status(status)
+                .body(body)
+                .expect("the status code is valid"));
             outbox.0.lock().push(Sent::Call(Box::new(Call {
                 from: to,
                 to: from,

@@ -57,8 +57,8 @@ fn run(profile: Profile, seed: u64) -> Outcome {
     shrink::attempt(profile, seed, &actions).unwrap_or_else(|failure| {
         println!("ETCHED_SEED={seed} fails, and that seed alone repeats it: {failure}");
         assert_ne!(number("ETCHED_SHRINK"), Some(0), "ETCHED_SEED={seed}: {failure}");
-        let (fewer, failure) = shrink::shrink(profile, seed, actions, &failure);
-        panic!("ETCHED_SEED={seed}: {failure}\nafter these actions:\n{fewer:#?}");
+        let (shrunk_actions, failure) = shrink::shrink(profile, seed, actions, &failure);
+        panic!("ETCHED_SEED={seed}: {failure}\nafter these actions:\n{shrunk_actions:#?}");
     })
 }
 
@@ -69,12 +69,13 @@ fn number(name: &str) -> Option<u64> {
 /// Runs the fixed seeds by default. [`seeds`] lists the variables that select others.
 #[test]
 fn simulated_members_stay_equal_under_faults() {
-    let mut all = Outcome::default();
+    let mut totals = Outcome::default();
     let run = |seed| run(Profile::Mixed, seed);
-    let seeds =
-        summary::simulate("members", MIXED_SEEDS, branches::MIXED, run, |one| all.add(&one));
+    let seeds = summary::simulate("members", MIXED_SEEDS, branches::MIXED, run, |outcome| {
+        totals.add(&outcome)
+    });
     if seeds >= MIXED_SEEDS {
-        check_enough_happens(&all);
+        check_min_counts(&totals);
     }
 }
 
@@ -86,31 +87,31 @@ fn simulated_clusters_survive_member_loss() {
     });
 }
 
-fn check_enough_happens(all: &Outcome) {
-    for (count, least) in [
-        (all.entries, 500),
-        (all.revisions, 100),
-        (all.responses, 500),
-        (all.reads, 100),
-        (all.renewals, 20),
-        (all.expired, 5),
-        (all.events, 50),
-        (all.progress, 10),
-        (all.canceled, 10),
-        (all.compactions, 10),
-        (all.crashes, 20),
-        (all.interrupted, 5),
-        (all.torn, 5),
-        (all.lost_messages, 100),
-        (all.snapshots, 5),
-        (all.snapshots_ahead, 1),
-        (all.defragmentations, 5),
-        (all.repairs, 5),
-        (all.changes, 10),
-        (all.disk_faults, 10),
-        (all.timed, 500),
+fn check_min_counts(totals: &Outcome) {
+    for (count, min) in [
+        (totals.entries, 500),
+        (totals.revisions, 100),
+        (totals.responses, 500),
+        (totals.reads, 100),
+        (totals.renewals, 20),
+        (totals.expired, 5),
+        (totals.events, 50),
+        (totals.progress, 10),
+        (totals.canceled, 10),
+        (totals.compactions, 10),
+        (totals.crashes, 20),
+        (totals.interrupted, 5),
+        (totals.torn, 5),
+        (totals.lost_messages, 100),
+        (totals.snapshots, 5),
+        (totals.snapshots_ahead, 1),
+        (totals.defragmentations, 5),
+        (totals.repairs, 5),
+        (totals.changes, 10),
+        (totals.disk_faults, 10),
+        (totals.timed, 500),
     ] {
-        assert!(count >= least, "too little happens: {all:?}");
+        assert!(count >= min, "a counter is below its minimum: {totals:?}");
     }
 }
 

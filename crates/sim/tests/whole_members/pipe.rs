@@ -98,9 +98,9 @@ pub(crate) struct Socket {
 impl Socket {
     fn close_for_writes(&self) {
         let mut state = self.link.0.borrow_mut();
-        let arrives = Instant::now() + state.route.latency;
+        let arrives_at = Instant::now() + state.route.latency;
         let lane = &mut state.lanes[1 - self.side];
-        lane.ends_at.get_or_insert(arrives);
+        lane.ends_at.get_or_insert(arrives_at);
         wake(&mut lane.reader);
     }
 }
@@ -127,12 +127,12 @@ impl AsyncRead for Socket {
         }
         let lane = &mut state.lanes[this.side];
         lane.reader = Some(cx.waker().clone());
-        let next = lane.segments.front().map(|(arrives, _)| *arrives).or(lane.ends_at);
-        let Some(arrives) = next.and(next.max(lane.stalled_until)) else {
+        let next = lane.segments.front().map(|(arrives_at, _)| *arrives_at).or(lane.ends_at);
+        let Some(arrives_at) = next.and(next.max(lane.stalled_until)) else {
             return Poll::Pending;
         };
-        if arrives > Instant::now() {
-            this.timer.as_mut().reset(arrives);
+        if arrives_at > Instant::now() {
+            this.timer.as_mut().reset(arrives_at);
             ready!(this.timer.as_mut().poll(cx));
         }
         if let Some((_, segment)) = lane.segments.front_mut() {
@@ -164,8 +164,8 @@ impl AsyncWrite for Socket {
             lane.writer = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let arrives = Instant::now() + state.route.latency;
-        lane.segments.push_back((arrives, Bytes::copy_from_slice(bytes)));
+        let arrives_at = Instant::now() + state.route.latency;
+        lane.segments.push_back((arrives_at, Bytes::copy_from_slice(bytes)));
         lane.bytes += bytes.len();
         wake(&mut lane.reader);
         Poll::Ready(Ok(bytes.len()))

@@ -44,9 +44,9 @@ pub(crate) enum Kind {
     RepairDisks,
     Start,
     /// The process is paused.
-    Sleep,
+    Pause,
     /// Creates a new network partition.
-    Part,
+    Partition,
     /// The leader is starved of CPU.
     Starve,
     /// The leader's links lose large messages.
@@ -81,8 +81,8 @@ const SHARES: [(Kind, u64); 23] = [
     (Kind::DiskFault, 6),
     (Kind::RepairDisks, 12),
     (Kind::Start, 25),
-    (Kind::Sleep, 4),
-    (Kind::Part, 6),
+    (Kind::Pause, 4),
+    (Kind::Partition, 6),
     (Kind::Heal, 8),
     (Kind::ChangeMember, 8),
     (Kind::TransferLeader, 4),
@@ -96,18 +96,18 @@ pub(crate) fn mixed(seed: u64) -> Vec<Action> {
     let mut rng = Rng::new(seed);
     let shares = SHARES.map(|(kind, share)| {
         let needed = matches!(kind, Kind::Propose | Kind::Start | Kind::Receive);
-        let times = if needed { rng.pick(&[2, 4]) } else { rng.pick(&[0, 1, 2, 2, 4, 10]) };
-        (kind, share * times)
+        let multiplier = if needed { rng.pick(&[2, 4]) } else { rng.pick(&[0, 1, 2, 2, 4, 10]) };
+        (kind, share * multiplier)
     });
-    let all: u64 = shares.iter().map(|(_, share)| share).sum();
+    let total_shares: u64 = shares.iter().map(|(_, share)| share).sum();
     let steps = 400 + rng.below_u64(800);
     let mut actions: Vec<Action> = (0..100 + rng.below(400))
         .map(|_| {
-            let mut at = rng.below_u64(all);
+            let mut remaining = rng.below_u64(total_shares);
             let drawn = shares.iter().find(|(_, share)| {
-                let is_it = at < *share;
-                at = at.saturating_sub(*share);
-                is_it
+                let is_drawn = remaining < *share;
+                remaining = remaining.saturating_sub(*share);
+                is_drawn
             });
             let kind = drawn.map_or(Kind::Propose, |(kind, _)| *kind);
             Action { step: 1 + rng.below_u64(steps), kind, seed: rng.next_u64() }

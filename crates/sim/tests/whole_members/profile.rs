@@ -38,8 +38,8 @@ impl Profile {
             let mut rng = Rng::new(!seed);
             let mut cluster = match self {
                 Self::Mixed => {
-                    let founders = rng.pick(&[1, 1, 2, 3, 3, 3, 3]);
-                    Cluster::new(World::new(seed, &mut rng), founders, runtime)
+                    let initial_size = rng.pick(&[1, 1, 2, 3, 3, 3, 3]);
+                    Cluster::new(World::new(seed, &mut rng), initial_size, runtime)
                 }
                 Self::Membership => cluster_for_removals(seed, &mut rng, runtime),
             };
@@ -79,7 +79,7 @@ fn cluster_for_removals<'r>(seed: u64, rng: &mut Rng, runtime: &'r Runtime) -> C
         bytes: rng.pick(&[1000, 64 << 20]),
     };
     let mut cluster = Cluster::new(world, rng.pick(&[1, 2, 2, 2, 3, 3, 5]), runtime);
-    cluster.calm();
+    cluster.expect_recovery();
     if rng.chance(50) {
         add_learner(&mut cluster);
     }
@@ -102,10 +102,12 @@ pub(crate) fn add_learner(cluster: &mut Cluster<'_>) {
         node_id,
         context: crate::host::cluster_member(node_id, true).json(),
     };
-    cluster.leader().expect("the cluster works").reconfigure(change, &cluster.world);
+    cluster.leader().expect("the cluster has a leader").reconfigure(change, &cluster.world);
     cluster.start_new_host();
     cluster.eventually("a learner is not added", |cluster| {
-        cluster.running().all(|up| up.member.state.cluster.read().members.contains_key(&node_id))
+        cluster
+            .running()
+            .all(|running| running.member.state.cluster.read().members.contains_key(&node_id))
     });
-    cluster.calm();
+    cluster.expect_recovery();
 }

@@ -40,34 +40,37 @@ fn limit(world: &World) -> Duration {
 
 impl Cluster<'_> {
     /// Runs the cluster until `is_done` returns true. Panics if that takes longer than the limit for a recovery.
-    pub(crate) fn eventually(&mut self, what: &str, is_done: impl FnMut(&mut Self) -> bool) {
-        self.run_until(limit(&self.world), what, is_done);
+    pub(crate) fn eventually(&mut self, failure: &str, is_done: impl FnMut(&mut Self) -> bool) {
+        self.run_until(limit(&self.world), failure, is_done);
     }
 
     /// Heals all faults, and checks that the cluster works again and that all members have the same state.
-    pub(crate) fn calm(&mut self) {
+    pub(crate) fn expect_recovery(&mut self) {
         assert_eq!(self.recover(), Recovery::Complete, "{}", self.summary());
     }
 
-    /// Like [`Self::calm`], for runs in which a member can crash during its own removal.
+    /// Like [`Self::expect_recovery`], for runs in which a member can crash during its own removal.
     pub(crate) fn recover(&mut self) -> Recovery {
         self.heal();
         let began = self.world.now();
         let gives_up_at = began + limit(&self.world) / 2;
         self.eventually("the repaired cluster does not work", |cluster| {
             cluster.start_one();
-            cluster.is_well(began) || cluster.world.now() > gives_up_at && cluster.has_lost_quorum()
+            cluster.is_healthy(began)
+                || cluster.world.now() > gives_up_at && cluster.has_lost_quorum()
         });
         // Cancel any scheduled crash.
         self.hosts.iter().for_each(|host| host.disk.crash_after(u64::MAX / 2));
-        if !self.is_well(began) {
+        if !self.is_healthy(began) {
             Exemption::QuorumLostWithRemovedLeader.count();
             return Recovery::QuorumLost;
         }
         for host in self.hosts.iter().filter(|host| !host.disk.has_crashed()) {
-            if let Some(up) = host.up.as_ref().filter(|up| !up.member.node().is_installing()) {
-                let sum = state::sum(&up.member).expect("a working disk");
-                self.world.checks().state(host.id, up.member.applied(), sum);
+            if let Some(running) =
+                host.running.as_ref().filter(|running| !running.member.node().is_installing())
+            {
+                let sum = state::sum(&running.member).expect("the disk has no fault");
+                self.world.checks().state(host.id, running.member.applied(), sum);
             }
         }
         Recovery::Complete
@@ -77,8 +80,9 @@ impl Cluster<'_> {
     /// any more.
     pub(crate) fn settle(&mut self) {
         let quiet_at = self.world.now() + self.world.config.request_timeout();
-        self.eventually("an alarm stays", |cluster| {
-            let Some(member) = cluster.leader().map(|up| Arc::clone(&up.member.state)) else {
+        self.eventually("an alarm is not cleared", |cluster| {
+            let Some(member) = cluster.leader().map(|running| Arc::clone(&running.member.state))
+            else {
                 return false;
             };
             let alarms = member.cluster.read().alarms.clone();
@@ -94,7 +98,7 @@ impl Cluster<'_> {
             }
             alarms.is_empty() && !member.auth.is_enabled() && cluster.world.now() >= quiet_at
         });
-        self.calm();
+        self.expect_recovery();
     }
 
     pub(crate) fn disarm(&mut self, member_id: u64, alarm: i32) {
@@ -105,8 +109,10 @@ impl Cluster<'_> {
 
     /// The remedy for [`Recovery::QuorumLost`]: continues with the most advanced member alone.
     pub(crate) fn force_most_advanced(&mut self) {
-        let voters = self.running().filter(|up| is_voter(up, up.member.state.member_id));
-        let survivor = voters.max_by_key(|up| up.member.applied()).expect("a voter is left");
+        let voters =
+            self.running().filter(|running| is_voter(running, running.member.state.member_id));
+        let survivor =
+            voters.max_by_key(|running| running.member.applied()).expect("a voter is left");
         let id = survivor.member.state.member_id;
         let applied = survivor.member.applied();
         let revision = survivor.member.state.reader.current_revision();
@@ -122,13 +128,14 @@ impl Cluster<'_> {
     /// Acknowledges a write, loses all members but a random one, and continues with that member alone.
     pub(crate) fn force_any(&mut self, rng: &mut Rng) {
         self.write();
-        let members = self.leader().expect("it has answered").member.state.cluster.members();
+        let members =
+            self.leader().expect("the cluster has a leader").member.state.cluster.members();
         if members.len() > 1 {
             // The manual warns that the last entries can be lost, including those for an expired lease. A member stores
             // its commit index when it is idle.
             let idle = 8 * self.world.config.heartbeat_interval;
             let mut last = (self.world.checks().outcome.entries, self.world.now());
-            self.eventually("the cluster does not come to rest", |cluster| {
+            self.eventually("the cluster does not become idle", |cluster| {
                 let entries = cluster.world.checks().outcome.entries;
                 if entries != last.0 {
                     last = (entries, cluster.world.now());
@@ -142,13 +149,14 @@ impl Cluster<'_> {
     /// Crashes member `id` as `seed` selects, stops the others, and starts the member with `--force-new-cluster`. It
     /// must have all writes that clients have seen, and respond to another one.
     fn force_new_cluster(&mut self, id: u64, seed: u64) {
-        let at = id as usize - 1;
-        self.hosts[at].crash(seed, &self.world);
-        self.hosts.iter_mut().for_each(|host| host.up = None);
+        let host_index = id as usize - 1;
+        self.hosts[host_index].crash(seed, &self.world);
+        self.hosts.iter_mut().for_each(|host| host.running = None);
         self.world.network.clear();
         self.world.config.force_new_cluster = true;
-        self.hosts[at].start(&mut self.world);
-        let forced = &self.hosts[at].up.as_ref().expect("it starts").member.state;
+        self.hosts[host_index].start(&mut self.world);
+        let forced =
+            &self.hosts[host_index].running.as_ref().expect("the member has started").member.state;
         assert!(
             forced.raft.is_leader() && forced.cluster.members().len() == 1,
             "the forced member is not alone"
@@ -171,18 +179,19 @@ impl Cluster<'_> {
 
     /// Checks that a read finishes at a member that lags behind the last write, although no further entry follows.
     pub(crate) fn check_last_reads(&mut self) {
-        let leader = &self.leader().expect("the cluster works").member.state;
+        let leader = &self.leader().expect("the cluster has a leader").member.state;
         let last =
             leader.cluster.members().into_iter().rfind(|member| member.id != leader.member_id);
-        let Some(at) = last.map(|member| member.id as usize - 1) else { return };
-        self.hosts[at].delays.log = self.world.round_trip() + self.world.config.heartbeat_interval;
+        let Some(host_index) = last.map(|member| member.id as usize - 1) else { return };
+        self.hosts[host_index].delays.log =
+            self.world.round_trip() + self.world.config.heartbeat_interval;
         self.write();
         let before = self.world.checks().outcome.reads;
-        self.hosts[at].up.as_ref().expect("all members run").read(&self.world);
+        self.hosts[host_index].running.as_ref().expect("all members are running").read(&self.world);
         self.eventually("a read after the last write hangs", |cluster| {
             cluster.world.checks().outcome.reads > before
         });
-        self.calm();
+        self.expect_recovery();
     }
 
     fn heal(&mut self) {
@@ -190,7 +199,7 @@ impl Cluster<'_> {
         self.world.network.faults = FaultRates::default();
         self.world.removal_faults = None;
         for host in &mut self.hosts {
-            host.sleeps_until = 0;
+            host.paused_until = 0;
             host.repair_disks();
         }
     }
@@ -198,31 +207,34 @@ impl Cluster<'_> {
     /// Returns whether every running voter still counts a leader that left unnoticed, and has no quorum without it.
     fn has_lost_quorum(&self) -> bool {
         let host = |id: &u64| &self.hosts[*id as usize - 1];
-        let is_stranded = |up: &Running| {
-            let voters = &up.member.node().conf_state().voters;
-            let remaining = voters.iter().filter(|id| host(id).leaves_at == u64::MAX);
-            voters.iter().any(|id| host(id).left_unnoticed) && remaining.count() <= voters.len() / 2
+        let is_stranded = |running: &Running| {
+            let voters = &running.member.node().conf_state().voters;
+            let remaining = voters.iter().filter(|id| host(id).exits_at == u64::MAX);
+            voters.iter().any(|id| host(id).exited_unnoticed)
+                && remaining.count() <= voters.len() / 2
         };
-        let voters = || self.running().filter(|up| is_voter(up, up.member.state.member_id));
+        let voters =
+            || self.running().filter(|running| is_voter(running, running.member.state.member_id));
         voters().next().is_some() && voters().all(is_stranded)
     }
 
     /// Returns whether all members have applied all entries, and every lease that had expired by the time `repaired`
     /// has been revoked.
-    fn is_well(&self, repaired: Duration) -> bool {
-        let Some(leader) = self.leader().map(|up| &up.member) else { return false };
+    fn is_healthy(&self, repaired: Duration) -> bool {
+        let Some(leader) = self.leader().map(|running| &running.member) else { return false };
         let index = leader.applied();
         let checks = self.world.checks();
-        let has_all = |id: &u64| {
+        let is_caught_up = |id: &u64| {
             let host = self.hosts.get(*id as usize - 1).filter(|host| !host.disk.has_crashed());
-            host.and_then(|host| host.up.as_ref()).is_some_and(|up| {
-                up.member.applied() == index && up.member.node().term() == leader.node().term()
+            host.and_then(|host| host.running.as_ref()).is_some_and(|running| {
+                running.member.applied() == index
+                    && running.member.node().term() == leader.node().term()
             })
         };
         leader.node().committed_in_term()
             && leader.node().last_index() == index
             && index >= checks.acknowledged
-            && leader.state.cluster.read().members.keys().all(has_all)
+            && leader.state.cluster.read().members.keys().all(is_caught_up)
             && checks.overdue(repaired).is_empty()
     }
 }

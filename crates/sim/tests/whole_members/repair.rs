@@ -13,35 +13,36 @@ use etched_sim::Loss;
 use crate::cluster::Cluster;
 use crate::snapshots::{self, Body};
 
-/// Replaces the database of member `at` with a copy from another member. The other member must have applied everything
-/// up to the commit index of `at`. The copy may lack later entries that `at` has acknowledged, or may be far ahead. The
-/// machine may crash during the repair.
-pub(crate) fn replace_store(cluster: &mut Cluster<'_>, at: usize, rng: &mut Rng) {
-    let Some(up) = &cluster.hosts[at].up else { return };
-    let id = up.member.state.member_id;
-    let commit = up.member.node().commit();
+/// Replaces the database of the member at `host_index` with a copy from another member, which must have applied
+/// everything that the repaired member knows to be committed. The copy may lack later entries that the repaired member
+/// has acknowledged, or may be far ahead. The machine may crash during the repair.
+pub(crate) fn replace_store(cluster: &mut Cluster<'_>, host_index: usize, rng: &mut Rng) {
+    let Some(running) = &cluster.hosts[host_index].running else { return };
+    let id = running.member.state.member_id;
+    let commit = running.member.node().commit();
     let views = cluster.running().filter(|other| other.member.state.member_id != id);
     let views: Vec<_> = views.map(|other| other.member.state.store.view()).collect();
-    let has_both =
-        |of: &etched_proto::raftpb::ConfState| of.voters.contains(&id) && of.voters.len() > 1;
+    let is_one_of_several_voters = |conf_state: &etched_proto::raftpb::ConfState| {
+        conf_state.voters.contains(&id) && conf_state.voters.len() > 1
+    };
     let fits = |view: &&std::sync::Arc<etched_storage::View>| {
-        view.applied().index >= commit && view.conf_state().is_some_and(has_both)
+        view.applied().index >= commit && view.conf_state().is_some_and(is_one_of_several_voters)
     };
     // The disk of the other member may have crashed.
     let Some((view, Ok(body))) = views.iter().find(fits).map(|view| (view, Body::new(view, true)))
     else {
         return;
     };
-    let host = &mut cluster.hosts[at];
+    let host = &mut cluster.hosts[host_index];
     let world = &mut cluster.world;
     host.crash(rng.next_u64(), world);
     host.repair_disks();
     let disk = &host.disk;
     let config = &world.config;
     let store = config.paths().store;
-    let mut bytes = disk.read(&store).expect("the store's file");
+    let mut bytes = disk.read(&store).expect("the store file exists");
     bytes.truncate(rng.below(bytes.len()));
-    disk.put(&store, &bytes).expect("a working disk");
+    disk.put(&store, &bytes).expect("the disk has no fault");
     let files = RepairFiles::new(disk.clone(), config);
     let mark = send_snapshot::mark(view);
     let damage = Damage { kind: DamageKind::Store, reason: "it is cut".to_owned() };

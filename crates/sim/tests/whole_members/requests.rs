@@ -246,4 +246,4 @@ pub(crate) fn enable_auth(id: u64) -> Vec<Bytes> {
 }
 
 /// The number of entries that [`enable_auth`] returns.
-pub(crate) const ENABLE_AUTH: u64 = 8;
+pub(crate) const ENABLE_AUTH_REQUESTS: u64 = 8;

@@ -13,7 +13,7 @@ use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
 
 use crate::clients::{has_ended, spawn};
-use crate::cluster::{Cluster, HANGS, has_left};
+use crate::cluster::{Cluster, HANG_DELAY, is_removed};
 use crate::deadlines::{Fault, serve};
 use crate::exemptions;
 use crate::faults::{LOOPBACK, ROUND_TRIP_150_MS, ROUND_TRIP_600_MS, run, run_with, term};
@@ -32,7 +32,7 @@ fn sole_voter_sends_nothing_to_its_learner_before_persisting_its_term() {
     run(1, LOOPBACK, 1, |cluster, _| {
         add_learner(cluster);
         let mut terms = Vec::new();
-        for delay in [HANGS, Duration::ZERO] {
+        for delay in [HANG_DELAY, Duration::ZERO] {
             cluster.hosts[0].crash(POWER_CUT, &cluster.world);
             cluster.hosts[0].delays.log = delay;
             cluster.hosts[0].start(&mut cluster.world);
@@ -50,21 +50,21 @@ fn force_new_cluster_recovers_from_quorum_loss_after_removing_the_leader_of_two(
     let test = |cluster: &mut Cluster<'_>, _: &mut Rng| {
         cluster.write();
         let node_id = cluster.leader().unwrap().member.state.member_id;
-        let at = node_id as usize - 1;
+        let host_index = node_id as usize - 1;
         let id = cluster.world.next_request(1);
         let kind = ConfChangeKind::RemoveNode;
         let change = ConfChange { id, kind, node_id, context: Bytes::new() };
         cluster.leader().unwrap().reconfigure(change, &cluster.world);
         cluster.eventually("the leader is not removed", |cluster| {
-            has_left(cluster.hosts[at].up.as_ref().unwrap(), node_id)
+            is_removed(cluster.hosts[host_index].running.as_ref().unwrap(), node_id)
         });
         cluster.world.network.clear();
         // A graceful stop writes the removal to the database.
-        let member = cluster.hosts[at].up.take().unwrap().member;
+        let member = cluster.hosts[host_index].running.take().unwrap().member;
         member.stop().unwrap();
-        cluster.hosts[at].crash(KILL, &cluster.world);
+        cluster.hosts[host_index].crash(KILL, &cluster.world);
         assert_eq!(cluster.recover(), Recovery::QuorumLost);
-        assert!(cluster.hosts[at].up.is_none(), "a removed member starts");
+        assert!(cluster.hosts[host_index].running.is_none(), "a removed member starts");
         cluster.force_most_advanced();
         assert_eq!(exemptions::take().get("WritesLostByForce"), None);
         assert_eq!(cluster.leader().unwrap().member.state.reader.current_revision(), 3);
@@ -76,7 +76,7 @@ fn force_new_cluster_recovers_from_quorum_loss_after_removing_the_leader_of_two(
 fn leader_of_two_recovers_from_a_crash_after_committing_follower_removal() {
     run(2, ROUND_TRIP_150_MS, 1, |cluster, _| {
         let leader = cluster.leader().unwrap().member.state.member_id;
-        let at = leader as usize - 1;
+        let host_index = leader as usize - 1;
         let index = cluster.leader().unwrap().member.node().last_index() + 1;
         let id = cluster.world.next_request(1);
         let kind = ConfChangeKind::RemoveNode;
@@ -85,16 +85,16 @@ fn leader_of_two_recovers_from_a_crash_after_committing_follower_removal() {
         cluster.eventually("the removal is not logged", |cluster| {
             cluster.leader().unwrap().member.logged() >= index
         });
-        cluster.hosts[at].delays.log = HANGS;
+        cluster.hosts[host_index].delays.log = HANG_DELAY;
         cluster.eventually("the removal is not committed", |cluster| {
             cluster.leader().unwrap().member.node().commit() >= index
         });
         cluster.run_for(3 * cluster.world.round_trip());
-        assert!(cluster.hosts[at].up.as_ref().unwrap().member.applied() < index);
-        cluster.hosts[at].crash(POWER_CUT, &cluster.world);
+        assert!(cluster.hosts[host_index].running.as_ref().unwrap().member.applied() < index);
+        cluster.hosts[host_index].crash(POWER_CUT, &cluster.world);
         // A graceful stop would write the removal to the follower's database, if it had been applied.
-        cluster.hosts[1 - at].up.take().unwrap().member.stop().unwrap();
-        cluster.hosts[1 - at].crash(KILL, &cluster.world);
+        cluster.hosts[1 - host_index].running.take().unwrap().member.stop().unwrap();
+        cluster.hosts[1 - host_index].crash(KILL, &cluster.world);
     });
 }
 
@@ -106,7 +106,7 @@ fn snapshot_ahead_of_its_message_applies_no_entry_twice() {
         (0..30).for_each(|_| cluster.write());
         cluster.run_for(cluster.world.config.request_timeout());
         cluster.world.next_snapshot_is_ahead = true;
-        cluster.calm();
+        cluster.expect_recovery();
         let outcome = cluster.world.checks().outcome;
         assert_eq!((outcome.snapshots_ahead, outcome.snapshots), (1, 1));
     };
@@ -123,15 +123,17 @@ fn store_repair_keeps_an_acknowledged_entry_that_the_donor_lacks() {
         cluster.run_for(cluster.world.config.election_timeout);
         let leader = cluster.leader().unwrap().member.state.member_id as usize - 1;
         let [repaired, donor] = [1, 2].map(|step| (leader + step) % 3);
-        cluster.hosts[donor].sleeps_until = u64::MAX;
+        cluster.hosts[donor].paused_until = u64::MAX;
         cluster.write();
         cluster.hosts[leader].crash(POWER_CUT, &cluster.world);
         cluster.world.network.clear();
         repair::replace_store(cluster, repaired, rng);
         assert_eq!(cluster.world.checks().outcome.repairs, 1);
-        cluster.hosts[donor].sleeps_until = 0;
+        cluster.hosts[donor].paused_until = 0;
         cluster.eventually("the acknowledged write is lost", |cluster| {
-            cluster.leader().is_some_and(|up| up.member.state.reader.current_revision() == 2)
+            cluster
+                .leader()
+                .is_some_and(|running| running.member.state.reader.current_revision() == 2)
         });
     });
 }
@@ -192,12 +194,12 @@ fn member_elected_during_an_unbatched_renewal_renews_in_batches() {
             cluster.propose_as_root(pb::InternalRaftRequest { lease_grant, ..Default::default() });
         }
         cluster.eventually("no lease is granted", |cluster| {
-            cluster.running().all(|up| up.member.state.leases.lessor().exists(LEASES))
+            cluster.running().all(|running| running.member.state.leases.lessor().exists(LEASES))
         });
         cluster.world.renews_singly = true;
         cluster.act(&Action { step: 0, kind: Kind::KillLeader, seed: 0 });
         let mut clients: Vec<_> =
-            cluster.running().map(|up| spawn(up, |member| renew(member, 2))).collect();
+            cluster.running().map(|running| spawn(running, |member| renew(member, 2))).collect();
         cluster.eventually("no election", |cluster| cluster.leader().is_some());
         assert!(!clients.iter_mut().any(has_ended), "a renewal has ended before the election");
         cluster.eventually("a renewal hangs", |_| {
@@ -221,7 +223,7 @@ fn checkpointed_leases_survive_a_distant_leader_with_a_slow_store() {
         |cluster, rng| {
             serve(cluster, Fault::SlowLeaderStore, rng);
             assert!(cluster.world.checks().outcome.checkpoints > 0, "no lease has a checkpoint");
-            cluster.calm();
+            cluster.expect_recovery();
         },
     );
 }

@@ -30,7 +30,7 @@ pub(crate) fn selected(count: u64) -> impl Iterator<Item = u64> + Send {
         (None, Some(_)) => now.as_nanos() as u64..=u64::MAX,
         (None, None) => 1..=number("ETCHED_SIM_SEEDS").unwrap_or(count),
     };
-    seeds.take_while(move |_| seconds.is_none_or(|most| began.elapsed().as_secs() < most))
+    seeds.take_while(move |_| seconds.is_none_or(|max| began.elapsed().as_secs() < max))
 }
 
 /// Calls `run` for each seed, with one thread for each processor, and passes the results to `collect`.

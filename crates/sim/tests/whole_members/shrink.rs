@@ -20,7 +20,7 @@ thread_local! {
 pub(crate) fn attempt(profile: Profile, seed: u64, actions: &[Action]) -> Result<Outcome, String> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
-        let usual = panic::take_hook();
+        let default_hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
             let is_caught = CAUGHT.with_borrow_mut(|caught| {
                 let is_caught = caught.is_some();
@@ -30,7 +30,7 @@ pub(crate) fn attempt(profile: Profile, seed: u64, actions: &[Action]) -> Result
                 is_caught
             });
             if !is_caught {
-                usual(info);
+                default_hook(info);
             }
         }));
     });
@@ -43,7 +43,7 @@ pub(crate) fn attempt(profile: Profile, seed: u64, actions: &[Action]) -> Result
 /// Identifies the failed check by its location and first words, ignoring all numbers.
 fn kind_of(message: &str) -> String {
     let text: String = message.chars().filter(|character| !character.is_ascii_digit()).collect();
-    let end = text.match_indices(": ").next().map_or(text.len(), |(at, _)| at);
+    let end = text.match_indices(": ").next().map_or(text.len(), |(position, _)| position);
     text[..end].to_owned()
 }
 
@@ -54,12 +54,12 @@ pub(crate) fn shrink(
     actions: Vec<Action>,
     failure: &str,
 ) -> (Vec<Action>, String) {
-    fewest(actions, failure, RUNS_MAX, |fewer| attempt(profile, seed, fewer).err())
+    minimize(actions, failure, RUNS_MAX, |subset| attempt(profile, seed, subset).err())
 }
 
 /// Removes actions for as long as the run still fails in the same way. The result is a local minimum. `fails` runs the
 /// given actions, and returns the failure message, if any.
-pub(crate) fn fewest<A: Clone>(
+pub(crate) fn minimize<A: Clone>(
     mut actions: Vec<A>,
     failure: &str,
     runs_max: usize,
@@ -67,22 +67,22 @@ pub(crate) fn fewest<A: Clone>(
 ) -> (Vec<A>, String) {
     let kind = kind_of(failure);
     let mut last = failure.to_owned();
-    let mut part = actions.len().div_ceil(2);
+    let mut chunk_len = actions.len().div_ceil(2);
     let mut runs = 0;
-    while part > 0 && runs < runs_max {
-        let mut at = 0;
+    while chunk_len > 0 && runs < runs_max {
+        let mut position = 0;
         let before = actions.len();
-        while at < actions.len() && runs < runs_max {
-            let mut fewer = actions.clone();
-            fewer.drain(at..(at + part).min(actions.len()));
+        while position < actions.len() && runs < runs_max {
+            let mut subset = actions.clone();
+            subset.drain(position..(position + chunk_len).min(actions.len()));
             runs += 1;
-            match fails(&fewer) {
-                Some(message) if kind_of(&message) == kind => (actions, last) = (fewer, message),
-                _ => at += part,
+            match fails(&subset) {
+                Some(message) if kind_of(&message) == kind => (actions, last) = (subset, message),
+                _ => position += chunk_len,
             }
         }
         // Keep removing single actions for as long as that succeeds.
-        part = if part == 1 && actions.len() < before { 1 } else { part / 2 };
+        chunk_len = if chunk_len == 1 && actions.len() < before { 1 } else { chunk_len / 2 };
     }
     (actions, last)
 }

@@ -10,7 +10,7 @@ use etched_storage::{OpenedState, Options, Storage, View};
 use etched_wal::SnapshotMark;
 use tokio::sync::mpsc;
 
-use crate::host::{DIRECTORY, Failed};
+use crate::host::{BoxError, DIRECTORY};
 
 /// The contents of a snapshot, either in etched's row format or as an etcd database file.
 #[derive(Debug, Clone)]
@@ -22,7 +22,7 @@ pub(crate) struct Body {
 }
 
 impl Body {
-    pub(crate) fn new(view: &View, are_rows: bool) -> Result<Self, Failed> {
+    pub(crate) fn new(view: &View, are_rows: bool) -> Result<Self, BoxError> {
         let mut bytes = Vec::new();
         if are_rows {
             etched_datadir::rows::write(view, &|| true, |part| {
@@ -40,11 +40,11 @@ impl Body {
     }
 
     pub(crate) fn incoming(&self) -> IncomingSnapshot {
-        let (sender, pieces) = mpsc::channel(2);
-        for piece in [Some(self.bytes.clone()), None] {
-            sender.try_send(piece).expect("space for two");
+        let (sender, chunks) = mpsc::channel(2);
+        for chunk in [Some(self.bytes.clone()), None] {
+            sender.try_send(chunk).expect("the channel has capacity for both chunks");
         }
-        IncomingSnapshot { are_rows: self.are_rows, chunks: pieces }
+        IncomingSnapshot { are_rows: self.are_rows, chunks }
     }
 }
 
@@ -63,7 +63,7 @@ pub(crate) fn take(
     received: &ReceivedSnapshots,
     mark: &SnapshotMark,
     body: &Body,
-) -> Result<(), Failed> {
+) -> Result<(), BoxError> {
     let open = |path: &Path, options| open_store(disk, path, options);
     let builder = StoreBuilder { disk, open: &open, should_continue: &|| true };
     Ok(builder.build(received, Path::new(DIRECTORY), mark, body.incoming())?)

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use etched_mvcc::KvHash;
 
-use crate::host::{Failed, Member};
+use crate::host::{BoxError, Member};
 use crate::sum::Sum;
 
 /// A member's state at one index.
@@ -16,9 +16,9 @@ pub(crate) struct Checksum {
     pub(crate) empty_store: Option<u32>,
 }
 
-pub(crate) fn sum(member: &Member) -> Result<Checksum, Failed> {
+pub(crate) fn sum(member: &Member) -> Result<Checksum, BoxError> {
     let state = &member.state;
-    let now = state.reader.hash_now(&|| true)?.expect("nothing cuts it short");
+    let now = state.reader.hash_now(&|| true)?.expect("hashing is never cancelled");
     let KvHash { hash, revision, compact_revision } = now.hash;
     let empty_store = (!now.has_live_keys).then_some(hash);
     let hash = if now.has_live_keys { hash } else { 0 };
@@ -27,7 +27,7 @@ pub(crate) fn sum(member: &Member) -> Result<Checksum, Failed> {
     let mut leases = lessor.leases();
     leases.sort_unstable();
     for id in leases {
-        let lease = lessor.time_to_live(id, Duration::ZERO, true).expect("it is in the list");
+        let lease = lessor.time_to_live(id, Duration::ZERO, true).expect("a listed lease exists");
         sum.number(id as u64).number(lease.granted as u64).text(&lease.keys);
     }
     sum.number(state.auth.revision()).number(u64::from(state.auth.is_enabled()));

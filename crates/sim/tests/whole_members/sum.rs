@@ -31,7 +31,7 @@ impl Sum {
 
     /// Adds the debug text of a value.
     pub(crate) fn text(&mut self, value: &impl Debug) -> &mut Self {
-        write!(self, "{value:?}").expect("a sum takes every text");
+        write!(self, "{value:?}").expect("writing to a hasher cannot fail");
         self
     }
 

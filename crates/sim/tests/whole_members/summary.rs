@@ -25,12 +25,12 @@ pub(crate) struct Summary {
 pub(crate) fn simulate<T: Send>(
     name: &'static str,
     fixed_seeds: u64,
-    rare: &[&'static str],
+    rare_branches: &[&'static str],
     run: impl Fn(u64) -> T + Sync,
     mut collect: impl FnMut(T),
 ) -> u64 {
-    let mut summary = Summary::new(name, rare);
-    let run = |seed| (run(seed), take(rare));
+    let mut summary = Summary::new(name, rare_branches);
+    let run = |seed| (run(seed), take(rare_branches));
     seeds::run_in_parallel(seeds::selected(fixed_seeds), run, |(result, counts)| {
         summary.add(&counts);
         collect(result);
@@ -39,15 +39,15 @@ pub(crate) fn simulate<T: Send>(
     summary.seeds
 }
 
-/// Returns the exemptions that this thread's seed has used, and those of the `rare` branches that it has reached.
-pub(crate) fn take(rare: &[&str]) -> Counts {
-    let reached = rare.iter().filter(|branch| branches::is_reached(branch));
+/// Returns the exemptions that this thread's seed has used, and those of `rare_branches` that it has reached.
+pub(crate) fn take(rare_branches: &[&str]) -> Counts {
+    let reached = rare_branches.iter().filter(|branch| branches::is_reached(branch));
     reached.map(|branch| (branch.to_string(), 1)).chain(exemptions::take()).collect()
 }
 
 impl Summary {
-    pub(crate) fn new(name: &'static str, rare: &[&'static str]) -> Self {
-        let branches = rare.iter().map(|branch| (*branch, 0)).collect();
+    pub(crate) fn new(name: &'static str, rare_branches: &[&'static str]) -> Self {
+        let branches = rare_branches.iter().map(|branch| (*branch, 0)).collect();
         Self { name, began: Instant::now(), seeds: 0, usage: Usage::default(), branches }
     }
 
@@ -74,10 +74,12 @@ impl Summary {
         let time = self.began.elapsed();
         let mut text = format!("{name}: {seeds} seeds in {time:.1?}\n{}", self.usage.summary());
         if let Some((rarest, seeds)) = self.branches.iter().min_by_key(|(_, seeds)| **seeds) {
-            let all = self.branches.len();
+            let total = self.branches.len();
             let reached = self.branches.values().filter(|seeds| **seeds > 0).count();
-            let _ =
-                writeln!(text, "  {reached} of {all} rare branches; {seeds} seeds log `{rarest}`");
+            let _ = writeln!(
+                text,
+                "  {reached} of {total} rare branches; {seeds} seeds log `{rarest}`"
+            );
         }
         text
     }

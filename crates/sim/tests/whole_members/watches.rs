@@ -21,7 +21,7 @@ pub(crate) struct Watch {
     /// until the server confirms that the watch was created.
     next: Option<i64>,
     /// The serving member's id, the number of times that its machine has started a member, and the watch stream.
-    at: Option<(u64, u64, Stream)>,
+    connection: Option<(u64, u64, Stream)>,
     /// How many turns the client skips before it reads again, so that its stream fills up.
     pub(crate) skipped_turns: u32,
 }
@@ -40,12 +40,12 @@ impl Watch {
             3 => Some(checks.compacted.max(1)),
             _ => Some((current - rng.below_u64(20) as i64).max(1)),
         };
-        Self { key, end, next, at: None, skipped_turns: 0 }
+        Self { key, end, next, connection: None, skipped_turns: 0 }
     }
 
     /// Watches one key from a revision.
     pub(crate) const fn from_revision(key: Bytes, revision: i64) -> Self {
-        Self { key, end: Bytes::new(), next: Some(revision), at: None, skipped_turns: 0 }
+        Self { key, end: Bytes::new(), next: Some(revision), connection: None, skipped_turns: 0 }
     }
 
     fn has(&self, key: &Bytes) -> bool {
@@ -59,16 +59,16 @@ impl Watch {
     /// Returns the id of the member that serves this watch, if any, and how many times its machine has started a
     /// member.
     pub(crate) fn server(&self) -> Option<(u64, u64)> {
-        self.at.as_ref().map(|(id, life, _)| (*id, *life))
+        self.connection.as_ref().map(|(id, incarnation, _)| (*id, *incarnation))
     }
 
     /// Called when the serving member is gone.
     pub(crate) fn disconnect(&mut self) {
-        self.at = None;
+        self.connection = None;
     }
 
     /// Resumes the watch on a member.
-    pub(crate) fn connect(&mut self, id: u64, life: u64, hub: &Hub, outbox_bytes: usize) {
+    pub(crate) fn connect(&mut self, id: u64, incarnation: u64, hub: &Hub, outbox_bytes: usize) {
         let limits = Limits { outbox_bytes, fragment_bytes: 2 << 20, group: 0 };
         let stream = hub.open_stream(limits);
         let request = WatchCreateRequest {
@@ -79,12 +79,12 @@ impl Watch {
             ..WatchCreateRequest::default()
         };
         stream.create(&request).expect("a valid request");
-        self.at = Some((id, life, stream));
+        self.connection = Some((id, incarnation, stream));
     }
 
     /// Reads about `bytes` bytes of responses. Returns whether there were any.
     pub(crate) fn receive(&mut self, bytes: usize, checks: &mut Checks) -> bool {
-        let Some((_, _, stream)) = &self.at else { return false };
+        let Some((_, _, stream)) = &self.connection else { return false };
         let mut replies = Vec::new();
         let context = Context::from_waker(Waker::noop());
         let polled =
@@ -103,9 +103,9 @@ impl Watch {
     }
 
     /// Asks for a progress notification.
-    pub(crate) fn ask_progress(&self, of_interval: bool) {
-        match &self.at {
-            Some((_, _, stream)) if of_interval => stream.progress_tick(),
+    pub(crate) fn ask_progress(&self, is_periodic: bool) {
+        match &self.connection {
+            Some((_, _, stream)) if is_periodic => stream.progress_tick(),
             Some((_, _, stream)) => stream.progress(),
             None => {}
         }
@@ -113,13 +113,13 @@ impl Watch {
 
     /// Sends the progress notification that the API would send during the short period after a progress request.
     pub(crate) fn notify_progress(&self) {
-        if let Some((_, _, stream)) = &self.at {
+        if let Some((_, _, stream)) = &self.connection {
             stream.notify_progress(1);
         }
     }
 
     fn take(&mut self, head: &WatchResponse, events: &[Event], checks: &mut Checks) {
-        let revision = head.header.as_ref().expect("every answer has a header").revision;
+        let revision = head.header.as_ref().expect("every response has a header").revision;
         if head.canceled {
             let next = self.next.unwrap_or(0);
             let compacted = head.compact_revision;
@@ -128,14 +128,14 @@ impl Watch {
                 "a watch at {next} is canceled for a compaction at {compacted}"
             );
             self.next = Some(compacted);
-            self.at = None;
+            self.connection = None;
             checks.outcome.canceled += 1;
         } else if head.created {
             self.next.get_or_insert(revision + 1);
         } else if let Some(last) = events.last().and_then(|event| event.kv.as_ref()) {
-            let next = self.next.expect("it is created");
+            let next = self.next.expect("the watch was created before its first event");
             let expected = checks.events(next, last.mod_revision, |key| self.has(key));
-            assert_eq!(events, expected, "a watch from {next} on gets other events");
+            assert_eq!(events, expected, "a watch from revision {next} receives wrong events");
             self.next = Some(last.mod_revision + 1);
             checks.outcome.events += events.len() as u64;
         } else {

@@ -63,7 +63,7 @@ pub(crate) struct World {
     pub(crate) step: u64,
     pub(crate) network: Network<Body>,
     /// The minimum message latency, in steps.
-    pub(crate) distance: u64,
+    pub(crate) latency_steps: u64,
     /// Whether a leader renews only one lease for each request, as etcd does. It then needs up to three round trips
     /// for each lease, where etcd needs one, so random runs do not set this.
     pub(crate) renews_singly: bool,
@@ -71,7 +71,7 @@ pub(crate) struct World {
     pub(crate) next_snapshot_is_ahead: bool,
     pub(crate) removal_faults: Option<RemovalFaults>,
     /// The members whose links lose large messages.
-    pub(crate) narrow: Vec<u64>,
+    pub(crate) low_mtu_members: Vec<u64>,
     /// The CPU-starved members, which run for only one step in every [`STARVED_STEPS`].
     pub(crate) starved: Vec<u64>,
     /// Large probe messages in flight. Each tuple holds the step at which the response is due, the sender and the
@@ -87,7 +87,7 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(seed: u64, rng: &mut Rng) -> Self {
-        let weather = FaultRates {
+        let fault_rates = FaultRates {
             loss: rng.pick(&[0, 0, 5, 20]),
             duplicate: rng.pick(&[0, 5]),
             delay: rng.pick(&[0, 0, 6]),
@@ -100,12 +100,12 @@ impl World {
         let mut world = Self {
             seed,
             step: 0,
-            network: Network::new(weather),
-            distance: 0,
+            network: Network::new(fault_rates),
+            latency_steps: 0,
             renews_singly: false,
             next_snapshot_is_ahead: false,
             removal_faults: None,
-            narrow: Vec::new(),
+            low_mtu_members: Vec::new(),
             starved: Vec::new(),
             probes: Vec::new(),
             config,
@@ -119,18 +119,18 @@ impl World {
     }
 
     /// Sets the timing. Must be called before any member runs.
-    pub(crate) fn set_timing(&mut self, (heartbeat, ticks, distance): Timing) {
+    pub(crate) fn set_timing(&mut self, (heartbeat, ticks, latency_steps): Timing) {
         let heartbeat = Duration::from_millis(heartbeat);
         self.config.heartbeat_interval = heartbeat;
         self.config.election_timeout = heartbeat * ticks;
-        self.distance = distance;
+        self.latency_steps = latency_steps;
         self.checks().min_ttl = etched_lease::min_ttl(heartbeat, heartbeat * ticks);
     }
 
     /// Ends partitions, starvation and the loss of large messages.
     pub(crate) fn heal(&mut self) {
         self.network.heal();
-        self.narrow.clear();
+        self.low_mtu_members.clear();
         self.starved.clear();
     }
 
@@ -143,11 +143,11 @@ impl World {
     }
 
     pub(crate) fn round_trip(&self) -> Duration {
-        self.step_time() * 2 * self.distance as u32
+        self.step_time() * 2 * self.latency_steps as u32
     }
 
-    pub(crate) fn is_narrow(&self, from: u64, to: u64) -> bool {
-        self.narrow.contains(&from) || self.narrow.contains(&to)
+    pub(crate) fn has_low_mtu(&self, from: u64, to: u64) -> bool {
+        self.low_mtu_members.contains(&from) || self.low_mtu_members.contains(&to)
     }
 
     pub(crate) fn checks(&self) -> std::cell::RefMut<'_, Checks> {

@@ -19,7 +19,7 @@ use crate::start_as;
 /// The number of keys, which is more than one sweep step (a batch of compaction work) can process. Each key has
 /// versions below and above the compact revision, and is deleted once, either before or after that revision.
 const KEYS: i64 = 80;
-const FLOOR: i64 = 1 + 3 * KEYS;
+const COMPACT_REVISION: i64 = 1 + 3 * KEYS;
 
 /// A log that ends with a compaction.
 fn log() -> Leader {
@@ -38,12 +38,12 @@ fn log() -> Leader {
             });
         }
     }
-    let compaction = pb::CompactionRequest { revision: FLOOR, physical: true };
+    let compaction = pb::CompactionRequest { revision: COMPACT_REVISION, physical: true };
     requests.push((RequestKind::Compaction, compaction.encode_to_vec()));
-    let entry = |((field, body), index): ((RequestKind, Vec<u8>), u64)| Entry {
+    let entry = |((kind, body), index): ((RequestKind, Vec<u8>), u64)| Entry {
         term: 1,
         index,
-        data: raft_request::encode(index, field, &body),
+        data: raft_request::encode(index, kind, &body),
         ..Entry::default()
     };
     let entries = requests.into_iter().zip(leader.last() + 1..).map(entry).collect();
@@ -57,7 +57,7 @@ fn start(disk: &SimDisk) -> Result<SteppedMember, Error> {
     SteppedMember::new(start_as(disk, config)?)
 }
 
-fn hear(member: &mut SteppedMember, leader: &Leader, last: u64) -> Result<(), Error> {
+fn replicate_up_to(member: &mut SteppedMember, leader: &Leader, last: u64) -> Result<(), Error> {
     match member.applied() {
         applied if applied < last => {
             member.receive(leader.append(member.state.member_id, applied, last, last))
@@ -68,7 +68,7 @@ fn hear(member: &mut SteppedMember, leader: &Leader, last: u64) -> Result<(), Er
 
 /// Runs a whole compaction, from applying its entry to removing the last record.
 fn compact(member: &mut SteppedMember, leader: &Leader) -> Result<Facts, Error> {
-    hear(member, leader, leader.last())?;
+    replicate_up_to(member, leader, leader.last())?;
     while member.is_sweeping() {
         member.sweep()?;
         member.flush()?;
@@ -81,27 +81,33 @@ fn compact(member: &mut SteppedMember, leader: &Leader) -> Result<Facts, Error> 
 fn before(leader: &Leader) -> SimDisk {
     let disk = SimDisk::new();
     let mut member = start(&disk).expect("an empty disk");
-    hear(&mut member, leader, leader.last() - 1).expect("a working disk");
-    member.stop().expect("a working disk");
+    replicate_up_to(&mut member, leader, leader.last() - 1).expect("the disk has no fault");
+    member.stop().expect("the disk has no fault");
     disk.restart(Loss::Process);
     disk
 }
 
 /// Runs one crash case, and returns whether the crash happened.
-fn crash_case(before: &SimDisk, leader: &Leader, whole: &Facts, crash_at: u64, loss: Loss) -> bool {
+fn crash_case(
+    before: &SimDisk,
+    leader: &Leader,
+    expected: &Facts,
+    crash_at: u64,
+    loss: Loss,
+) -> bool {
     let case = format!("crash after {crash_at}, {loss:?}");
     let disk = copy(before);
-    let mut member = start(&disk).expect("a working disk");
+    let mut member = start(&disk).expect("the disk has no fault");
     disk.crash_after(crash_at);
-    let done = compact(&mut member, leader);
+    let result = compact(&mut member, leader);
     let crashed = disk.has_crashed();
-    assert!(crashed || done.is_ok(), "{case}");
+    assert!(crashed || result.is_ok(), "{case}");
     disk.restart(loss);
     // From here on, the old member cannot access any file.
     drop(member);
     let mut member = start(&disk).unwrap_or_else(|error| panic!("{case}: {error}"));
     let facts = compact(&mut member, leader).unwrap_or_else(|error| panic!("{case}: {error}"));
-    if let Some(difference) = facts::difference(whole, &facts) {
+    if let Some(difference) = facts::difference(expected, &facts) {
         panic!("{case}: {difference}");
     }
     crashed
@@ -111,11 +117,11 @@ fn crash_case(before: &SimDisk, leader: &Leader, whole: &Facts, crash_at: u64, l
 fn crash_during_compaction_does_not_change_the_result() {
     let leader = log();
     let before = before(&leader);
-    let mut member = start(&copy(&before)).expect("a working disk");
-    let whole = compact(&mut member, &leader).expect("a working disk");
+    let mut member = start(&copy(&before)).expect("the disk has no fault");
+    let expected = compact(&mut member, &leader).expect("the disk has no fault");
     let mut steps = 0;
     let loss = |step| if step % 3 == 2 { Loss::Torn(step) } else { Loss::Unsynced };
-    while crash_case(&before, &leader, &whole, steps, loss(steps)) {
+    while crash_case(&before, &leader, &expected, steps, loss(steps)) {
         steps += 1;
     }
     assert!(steps > 25, "only {steps} steps");

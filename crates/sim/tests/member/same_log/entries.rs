@@ -23,7 +23,7 @@ const LEASES: [i64; 7] = [0, 1, 2, 3, 4, -5, 1 << 60];
 const USERS: [&str; 7] = ["root", "root", "root", "alice", "bob", "carol", ""];
 const ROLES: [&str; 5] = ["root", "reader", "writer", "both", ""];
 /// The ids of members that are never started.
-const STRANGERS: [u64; 5] = [101, 102, 103, 104, 1 << 63];
+const OTHER_MEMBER_IDS: [u64; 5] = [101, 102, 103, 104, 1 << 63];
 
 pub(super) struct Entries {
     rng: Rng,
@@ -48,14 +48,14 @@ impl Entries {
         let mut batch = Vec::new();
         // Usually clear the alarms and disable authentication, which would otherwise soon reject every request.
         if self.rng.chance(80) {
-            self.calm(&mut batch);
+            self.clear_alarms_and_auth(&mut batch);
         }
         if self.rng.chance(50) {
-            let many = self.many();
-            batch.push(self.for_user("root", RequestKind::Txn, &many));
+            let large_txn = self.large_txn();
+            batch.push(self.for_user("root", RequestKind::Txn, &large_txn));
         }
         if self.rng.chance(50) {
-            self.guard(&mut batch);
+            self.enable_auth(&mut batch);
         }
         for _ in 0..count {
             let next = self.next();
@@ -104,19 +104,19 @@ impl Entries {
     }
 
     /// Clears all alarms, and disables authentication.
-    fn calm(&mut self, batch: &mut Vec<Entry>) {
+    fn clear_alarms_and_auth(&mut self, batch: &mut Vec<Entry>) {
         for member_id in 0..2 {
             for alarm in [pb::AlarmType::Nospace as i32, pb::AlarmType::Corrupt as i32] {
                 let action = pb::alarm_request::AlarmAction::Deactivate as i32;
-                let off = pb::AlarmRequest { action, member_id, alarm };
-                batch.push(self.for_user("root", RequestKind::Alarm, &off));
+                let disarm = pb::AlarmRequest { action, member_id, alarm };
+                batch.push(self.for_user("root", RequestKind::Alarm, &disarm));
             }
         }
         batch.push(self.for_user("root", RequestKind::AuthDisable, &pb::AuthDisableRequest {}));
     }
 
     /// Enables authentication, with users that have some permissions.
-    fn guard(&mut self, batch: &mut Vec<Entry>) {
+    fn enable_auth(&mut self, batch: &mut Vec<Entry>) {
         for (name, role) in [("root", "root"), ("alice", "reader"), ("bob", "writer")] {
             let name = name.to_owned();
             let role = role.to_owned();
@@ -129,8 +129,12 @@ impl Entries {
             let add = pb::AuthRoleAddRequest { name: role.clone() };
             batch.push(self.for_user("root", RequestKind::AuthRoleAdd, &add));
             let perm = Some(self.permission());
-            let may = pb::AuthRoleGrantPermissionRequest { name: role.clone(), perm };
-            batch.push(self.for_user("root", RequestKind::AuthRoleGrantPermission, &may));
+            let grant_permission = pb::AuthRoleGrantPermissionRequest { name: role.clone(), perm };
+            batch.push(self.for_user(
+                "root",
+                RequestKind::AuthRoleGrantPermission,
+                &grant_permission,
+            ));
             let grant = pb::AuthUserGrantRoleRequest { user: name, role };
             batch.push(self.for_user("root", RequestKind::AuthUserGrantRole, &grant));
         }
@@ -138,7 +142,7 @@ impl Entries {
     }
 
     /// Returns a transaction that puts so many keys that compacting them takes more than one step.
-    fn many(&mut self) -> pb::TxnRequest {
+    fn large_txn(&mut self) -> pb::TxnRequest {
         let put = |number| {
             let key = format!("b{number:03}").into();
             let value = self.value();
@@ -173,7 +177,7 @@ impl Entries {
             81..89 => self.users(),
             89..92 => self.cluster(),
             92..97 => self.member(),
-            97..99 => self.odd(),
+            97..99 => self.unusual_entry(),
             _ => {
                 // The leader changes.
                 self.term += 1 + self.rng.below_u64(3);
@@ -204,9 +208,9 @@ impl Entries {
     /// this information, because `ignore_value` and `ignore_lease` cannot be used on a deleted key.
     fn txn(&mut self, depth: u32, deleted: bool) -> (pb::TxnRequest, bool) {
         let compare = (0..self.rng.below_u64(3)).map(|_| self.compare()).collect();
-        let (success, then) = self.branch(depth, deleted);
-        let (failure, otherwise) = self.branch(depth, deleted);
-        (pb::TxnRequest { compare, success, failure }, then || otherwise)
+        let (success, success_deleted) = self.branch(depth, deleted);
+        let (failure, failure_deleted) = self.branch(depth, deleted);
+        (pb::TxnRequest { compare, success, failure }, success_deleted || failure_deleted)
     }
 
     fn branch(&mut self, depth: u32, mut deleted: bool) -> (Vec<pb::RequestOp>, bool) {
@@ -219,8 +223,8 @@ impl Entries {
                     Op::RequestDeleteRange(self.delete())
                 }
                 6..8 if depth > 0 => {
-                    let (nested, may_have) = self.txn(depth - 1, deleted);
-                    deleted = may_have;
+                    let (nested, nested_deleted) = self.txn(depth - 1, deleted);
+                    deleted = nested_deleted;
                     Op::RequestTxn(nested)
                 }
                 _ => {
@@ -243,19 +247,19 @@ impl Entries {
     }
 
     fn compare(&mut self) -> pb::Compare {
-        let near = (self.revision - self.below(20)).max(0);
+        let recent_revision = (self.revision - self.below(20)).max(0);
         let target = self.rng.below_u64(5) as i32;
-        let side = match target {
+        let operand = match target {
             0 => TargetUnion::Version(self.below(4)),
-            1 => TargetUnion::CreateRevision(self.below(2) * near),
-            2 => TargetUnion::ModRevision(self.below(2) * near),
+            1 => TargetUnion::CreateRevision(self.below(2) * recent_revision),
+            2 => TargetUnion::ModRevision(self.below(2) * recent_revision),
             3 => TargetUnion::Value(self.value()),
             _ => TargetUnion::Lease(self.pick(&LEASES)),
         };
         let range_end = if self.rng.chance(30) { self.end() } else { Bytes::new() };
         let result = self.rng.below_u64(4) as i32;
         let key = self.key();
-        pb::Compare { result, target, key, range_end, target_union: Some(side) }
+        pb::Compare { result, target, key, range_end, target_union: Some(operand) }
     }
 
     /// Returns a compaction, usually at an existing revision.
@@ -278,12 +282,12 @@ impl Entries {
             }
             6..8 => self.for_any_user(RequestKind::LeaseRevoke, &pb::LeaseRevokeRequest { id }),
             _ => {
-                let point = |_| {
+                let checkpoint = |_| {
                     let id = self.pick(&LEASES);
                     let remaining_ttl = self.below(5000) - 1;
                     pb::LeaseCheckpoint { id, remaining_ttl }
                 };
-                let checkpoints = (0..4).map(point).collect();
+                let checkpoints = (0..4).map(checkpoint).collect();
                 let request = pb::LeaseCheckpointRequest { checkpoints };
                 self.for_any_user(RequestKind::LeaseCheckpoint, &request)
             }
@@ -339,14 +343,15 @@ impl Entries {
             ),
             7 => {
                 let perm = Some(self.permission());
-                let may = pb::AuthRoleGrantPermissionRequest { name: role, perm };
-                self.for_user("root", RequestKind::AuthRoleGrantPermission, &may)
+                let grant_permission = pb::AuthRoleGrantPermissionRequest { name: role, perm };
+                self.for_user("root", RequestKind::AuthRoleGrantPermission, &grant_permission)
             }
             _ => {
                 let key = self.key();
                 let range_end = self.end();
-                let may_not = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
-                self.for_user("root", RequestKind::AuthRoleRevokePermission, &may_not)
+                let revoke_permission =
+                    pb::AuthRoleRevokePermissionRequest { role, key, range_end };
+                self.for_user("root", RequestKind::AuthRoleRevokePermission, &revoke_permission)
             }
         }
     }
@@ -367,7 +372,7 @@ impl Entries {
                 let client_urls = vec![format!("http://127.0.0.{}:1", self.rng.below_u64(9))];
                 let attributes = membershippb::Attributes { name: "named".to_owned(), client_urls };
                 let set = membershippb::ClusterMemberAttrSetRequest {
-                    member_id: self.pick(&STRANGERS),
+                    member_id: self.pick(&OTHER_MEMBER_IDS),
                     member_attributes: Some(attributes),
                 };
                 self.for_user("", RequestKind::ClusterMemberAttrSet, &set)
@@ -380,7 +385,7 @@ impl Entries {
         use ConfChangeKind::{AddLearnerNode, AddNode, RemoveNode, UpdateNode};
         let kind =
             self.pick(&[AddNode, AddNode, AddLearnerNode, AddLearnerNode, UpdateNode, RemoveNode]);
-        let node_id = self.pick(&STRANGERS);
+        let node_id = self.pick(&OTHER_MEMBER_IDS);
         let member = Member {
             id: node_id,
             peer_urls: vec![format!("http://127.0.0.{}:9", 2 + self.rng.below_u64(6))],
@@ -398,7 +403,7 @@ impl Entries {
     }
 
     /// Returns an entry in a form that etched never writes, but must be able to read.
-    fn odd(&mut self) -> Entry {
+    fn unusual_entry(&mut self) -> Entry {
         let put = self.put(false);
         let grant = pb::LeaseGrantRequest { id: 3, ttl: 7000 };
         let put = raft_request::encode_message(1, RequestKind::Put, &put);
@@ -420,7 +425,7 @@ impl Entries {
                 encode_varint(0, &mut data);
             }
             _ => {
-                let path = format!("/0/members/{:x}/attributes", self.pick(&STRANGERS));
+                let path = format!("/0/members/{:x}/attributes", self.pick(&OTHER_MEMBER_IDS));
                 let json = r#"{"name":"old","clientURLs":["http://old:1"]}"#;
                 for (tag, text) in [(2, "PUT"), (3, &path[..]), (4, json)] {
                     encode_key(tag, WireType::LengthDelimited, &mut data);

@@ -14,24 +14,24 @@ use etched_proto::etcdserverpb::RangeRequest;
 pub(super) type Facts = BTreeMap<String, Bytes>;
 
 /// Describes the first fact that differs.
-pub(super) fn difference(here: &Facts, there: &Facts) -> Option<String> {
-    let names = here.keys().chain(there.keys());
-    let other = |name: &&String| here.get(*name) != there.get(*name);
-    let name = names.filter(other).min()?;
-    Some(format!("{name}: {:?}, not {:?}", there.get(name), here.get(name)))
+pub(super) fn difference(expected: &Facts, actual: &Facts) -> Option<String> {
+    let names = expected.keys().chain(actual.keys());
+    let differs = |name: &&String| expected.get(*name) != actual.get(*name);
+    let name = names.filter(differs).min()?;
+    Some(format!("{name}: {:?}, not {:?}", actual.get(name), expected.get(name)))
 }
 
 /// Collects all state that depends only on the raft log. Pending writes must have been flushed to the database file.
 /// `is_swept` means that the file contains no compacted records.
 pub(super) fn collect(member: &MemberState, is_swept: bool) -> Facts {
     let mut rows = Rows { bucket: "", is_swept, facts: Facts::new() };
-    buckets::write_to(&member.store.view(), &mut rows).expect("a whole file");
+    buckets::write_to(&member.store.view(), &mut rows).expect("the store file is readable");
     let mut facts = rows.facts;
     collect_keys(member, &mut facts);
     check_snapshot(member, is_swept);
     let lessor = member.leases.lessor();
     for id in lessor.leases() {
-        let lease = lessor.time_to_live(id, Duration::ZERO, true).expect("it is in the list");
+        let lease = lessor.time_to_live(id, Duration::ZERO, true).expect("a listed lease exists");
         let mut keys = lease.keys;
         keys.sort_unstable();
         facts.insert(format!("lease {id}"), format!("{} s, {keys:?}", lease.granted).into());
@@ -46,7 +46,7 @@ pub(super) fn collect(member: &MemberState, is_swept: bool) -> Facts {
 /// Comparing the last chunk is enough, because that chunk is the snapshot's hash.
 fn check_snapshot(member: &MemberState, is_swept: bool) {
     let view = member.store.view();
-    if is_swept && let Some(last) = view.last().expect("a whole file") {
+    if is_swept && let Some(last) = view.last().expect("the store file is readable") {
         assert!(member.reader.record_sizes(last, view.counts().records as usize).is_some());
     }
     let [by_file, by_index] = [0, usize::MAX].map(|memory_max| {
@@ -55,7 +55,7 @@ fn check_snapshot(member: &MemberState, is_swept: bool) {
             last = part.bytes.to_vec();
             Ok(())
         });
-        (written.expect("a whole file"), last)
+        (written.expect("the store file is readable"), last)
     });
     assert_eq!(by_index, by_file);
 }
@@ -63,19 +63,19 @@ fn check_snapshot(member: &MemberState, is_swept: bool) {
 /// Collects the range results and hashes at the current revision, and at some readable older revisions.
 fn collect_keys(member: &MemberState, facts: &mut Facts) {
     let reader = &member.reader;
-    let floor = reader.compact_revision();
+    let compact_revision = reader.compact_revision();
     let current = reader.current_revision();
     facts.insert(
         "revisions".to_owned(),
-        format!("{floor} to {current}, {}", reader.key_count()).into(),
+        format!("{compact_revision} to {current}, {}", reader.key_count()).into(),
     );
-    let hash = reader.hash_now(&|| true).expect("whole records");
+    let hash = reader.hash_now(&|| true).expect("the records are readable");
     facts.insert("hash now".to_owned(), format!("{hash:?}").into());
-    let apart = (current - floor) as usize / 4 + 1;
-    for revision in (floor.max(1)..=current).rev().step_by(apart) {
+    let stride = (current - compact_revision) as usize / 4 + 1;
+    for revision in (compact_revision.max(1)..=current).rev().step_by(stride) {
         // Skip the hash at the compact revision. As in etcd, a member that has not restarted returns the hash that it
         // computed just before compacting.
-        if revision > floor {
+        if revision > compact_revision {
             let hash = reader.hash_kv(revision);
             facts.insert(format!("hash at {revision}"), format!("{hash:?}").into());
         }

@@ -10,14 +10,14 @@ use etched_wal::SnapshotMark;
 /// The number of running members.
 pub(super) const FOLLOWERS: usize = 4;
 
-/// Returns the configuration of the member at index `place`. The last member is the leader.
-pub(super) fn config(place: usize) -> Config {
-    let member = |place| InitialMember {
-        name: format!("member{place}"),
-        peer_urls: vec![format!("http://127.0.1.{place}:2380")],
+/// Returns the configuration of the member at index `position`. The last member is the leader.
+pub(super) fn config(position: usize) -> Config {
+    let member = |position| InitialMember {
+        name: format!("member{position}"),
+        peer_urls: vec![format!("http://127.0.1.{position}:2380")],
     };
     Config {
-        name: member(place).name,
+        name: member(position).name,
         initial_cluster: (0..=FOLLOWERS).map(member).collect(),
         log_beside: false,
         // Small segments, so that the WAL is truncated from time to time.
@@ -36,10 +36,10 @@ pub(super) struct Leader {
 
 impl Leader {
     pub(super) fn new() -> Self {
-        let begins =
-            InitialCluster::for_new_cluster(&config(FOLLOWERS)).expect("a whole configuration");
-        let first = begins.initial_members.len() as u64;
-        Self { id: begins.member_id, first, entries: Vec::new() }
+        let cluster = InitialCluster::for_new_cluster(&config(FOLLOWERS))
+            .expect("the configuration is valid");
+        let first = cluster.initial_members.len() as u64;
+        Self { id: cluster.member_id, first, entries: Vec::new() }
     }
 
     pub(super) fn extend(&mut self, entries: Vec<Entry>) {
@@ -51,8 +51,8 @@ impl Leader {
     }
 
     fn term_of(&self, index: u64) -> u64 {
-        let place = index.checked_sub(self.first + 1);
-        place.map_or(1, |place| self.entries[place as usize].term)
+        let position = index.checked_sub(self.first + 1);
+        position.map_or(1, |position| self.entries[position as usize].term)
     }
 
     fn message(&self, kind: MessageType, to: u64) -> raftpb::Message {

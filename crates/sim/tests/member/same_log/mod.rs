@@ -21,7 +21,7 @@ mod leader;
 
 use entries::Entries;
 use facts::Facts;
-use follower::{Fate, Follower};
+use follower::{Follower, Schedule};
 use leader::Leader;
 
 type SteppedMember = stepped::SteppedMember<SimDisk>;
@@ -35,42 +35,42 @@ const ENTRIES_MAX: u64 = 90;
 
 /// Counts of the events that the members went through.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-struct Happened {
+struct Stats {
     crashes: u64,
     /// Crashes during startup.
-    at_start: u64,
+    startup_crashes: u64,
     snapshots: u64,
-    copies: u64,
+    defragmentations: u64,
     /// The number of starts from a database file with a saved key index.
     from_saved_index: u64,
     /// Stops and crashes during a compaction.
-    half_swept: u64,
+    interrupted_compactions: u64,
     /// Mutating operations on all disks.
     operations: u64,
     entries: u64,
 }
 
-impl Happened {
+impl Stats {
     fn add(&mut self, other: Self) {
         self.crashes += other.crashes;
-        self.at_start += other.at_start;
+        self.startup_crashes += other.startup_crashes;
         self.snapshots += other.snapshots;
-        self.copies += other.copies;
+        self.defragmentations += other.defragmentations;
         self.from_saved_index += other.from_saved_index;
-        self.half_swept += other.half_swept;
+        self.interrupted_compactions += other.interrupted_compactions;
         self.operations += other.operations;
         self.entries += other.entries;
     }
 }
 
-fn run(seed: u64) -> Happened {
+fn run(seed: u64) -> Stats {
     let mut rng = Rng::new(seed);
     let mut leader = Leader::new();
     let mut entries = Entries::new(rng.next_u64(), leader.last());
     let mut followers: Vec<Follower> = (0..leader::FOLLOWERS)
-        .map(|place| {
-            let fate = if place == 0 { Fate::PLAIN } else { Fate::draw(&mut rng) };
-            Follower::new(place, fate, rng.next_u64())
+        .map(|position| {
+            let schedule = if position == 0 { Schedule::PLAIN } else { Schedule::draw(&mut rng) };
+            Follower::new(position, schedule, rng.next_u64())
         })
         .collect();
     for stage in 0..STAGES {
@@ -79,38 +79,38 @@ fn run(seed: u64) -> Happened {
         leader.extend(entries.batch(count as usize, followers[0].floor_and_revision()));
         let middle = before + 1 + rng.below_u64(leader.last() - before);
         // All followers except the first take turns at receiving a snapshot.
-        let lags = 1 + stage % (leader::FOLLOWERS - 1);
-        let ahead =
-            (lags + 1 + rng.below_u64(leader::FOLLOWERS as u64 - 1) as usize) % leader::FOLLOWERS;
+        let lagging = 1 + stage % (leader::FOLLOWERS - 1);
+        let ahead = (lagging + 1 + rng.below_u64(leader::FOLLOWERS as u64 - 1) as usize)
+            % leader::FOLLOWERS;
         followers[ahead].follow(&leader, middle);
         let snapshot = followers[ahead].snapshot(&leader, middle);
-        followers[lags].follow(&leader, before + rng.below_u64(middle - before));
-        followers[lags].install(&leader, &snapshot);
+        followers[lagging].follow(&leader, before + rng.below_u64(middle - before));
+        followers[lagging].install(&leader, &snapshot);
         compare(&mut followers, &leader, Follower::facts);
     }
     compare(&mut followers, &leader, Follower::last_facts);
-    let mut happened = Happened { entries: leader.last(), ..Happened::default() };
-    followers.iter().for_each(|follower| happened.add(follower.happened()));
-    happened
+    let mut stats = Stats { entries: leader.last(), ..Stats::default() };
+    followers.iter().for_each(|follower| stats.add(follower.stats()));
+    stats
 }
 
 fn compare(
     followers: &mut [Follower],
     leader: &Leader,
-    look: impl Fn(&mut Follower, &Leader) -> Facts,
+    collect_facts: impl Fn(&mut Follower, &Leader) -> Facts,
 ) {
-    let mut all = followers.iter_mut().map(|follower| look(follower, leader));
-    let first = all.next().expect("there are several");
-    for (place, facts) in (1..).zip(all) {
+    let mut all = followers.iter_mut().map(|follower| collect_facts(follower, leader));
+    let first = all.next().expect("there is at least one follower");
+    for (position, facts) in (1..).zip(all) {
         if let Some(difference) = facts::difference(&first, &facts) {
-            let at = leader.last();
-            panic!("member {place} differs from member 0 at index {at}: {difference}");
+            let index = leader.last();
+            panic!("member {position} differs from member 0 at index {index}: {difference}");
         }
     }
 }
 
 /// Calls [`run`], and prints the seed if it fails.
-fn run_named(seed: u64) -> Happened {
+fn run_reporting_seed(seed: u64) -> Stats {
     catch_unwind(AssertUnwindSafe(|| run(seed))).unwrap_or_else(|panic| {
         eprintln!("ETCHED_SEED={seed} failed; that seed alone replays it");
         resume_unwind(panic)
@@ -120,22 +120,30 @@ fn run_named(seed: u64) -> Happened {
 #[test]
 fn members_with_the_same_log_reach_the_same_state_despite_faults() {
     if let Ok(seed) = std::env::var("ETCHED_SEED") {
-        println!("{:?}", run_named(seed.parse().expect("a number")));
+        println!("{:?}", run_reporting_seed(seed.parse().expect("ETCHED_SEED is a number")));
         return;
     }
-    let mut all = Happened::default();
-    (1..=SEEDS).for_each(|seed| all.add(run_named(seed)));
-    println!("{SEEDS} seeds: {all:?}");
-    let Happened { crashes, at_start, snapshots, copies, from_saved_index, half_swept, .. } = all;
-    for (count, least) in [
+    let mut total = Stats::default();
+    (1..=SEEDS).for_each(|seed| total.add(run_reporting_seed(seed)));
+    println!("{SEEDS} seeds: {total:?}");
+    let Stats {
+        crashes,
+        startup_crashes,
+        snapshots,
+        defragmentations,
+        from_saved_index,
+        interrupted_compactions,
+        ..
+    } = total;
+    for (count, min) in [
         (crashes, 100),
-        (at_start, 30),
+        (startup_crashes, 30),
         (snapshots, 72),
-        (copies, 30),
+        (defragmentations, 30),
         (from_saved_index, 100),
-        (half_swept, 50),
+        (interrupted_compactions, 50),
     ] {
-        assert!(count >= least, "too little happens: {all:?}");
+        assert!(count >= min, "a counter is below its minimum: {total:?}");
     }
 }
 

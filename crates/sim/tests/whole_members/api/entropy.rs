@@ -24,9 +24,9 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, flags: u32) -> is
         return unsafe { libc::syscall(libc::SYS_getrandom, buffer, length, flags) } as isize;
     };
     let mut rng = etched_fuzz::Rng::new(*seed);
-    for at in 0..length {
+    for offset in 0..length {
         // SAFETY: the caller passes `length` writable bytes.
-        unsafe { buffer.add(at).write(rng.next_u64() as u8) };
+        unsafe { buffer.add(offset).write(rng.next_u64() as u8) };
     }
     length as isize
 }

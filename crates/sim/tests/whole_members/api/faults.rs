@@ -27,21 +27,21 @@ pub(super) async fn inject(world: &Rc<World>, fault: Fault, rng: &mut Rng) {
     // Only a long fault shows whether clients are steered away in time.
     let is_long = rng.chance(if world.settings.fault_count == 1 { 55 } else { 15 });
     let shortest = millis(rng, if is_long { &[11_000] } else { &[20, 300, 1500, 4000, 4000] });
-    let time = shortest + below(rng, shortest / 2);
-    inject_at(world, fault, machine, time, rng).await;
+    let duration = shortest + below(rng, shortest / 2);
+    inject_at(world, fault, machine, duration, rng).await;
 }
 
 pub(super) async fn inject_at(
     world: &Rc<World>,
     fault: Fault,
     machine: &Machine,
-    time: Duration,
+    duration: Duration,
     rng: &mut Rng,
 ) {
-    world.log(format_args!("{fault:?} at m{} for {time:?}", machine.number));
+    world.log(format_args!("{fault:?} at m{} for {duration:?}", machine.number));
     world.count("faults", 1);
     // These have more than one target, or strike at an unknown time.
-    let is_wider = matches!(
+    let affects_several = matches!(
         fault,
         Fault::CrashSoon
             | Fault::StopAll
@@ -52,17 +52,23 @@ pub(super) async fn inject_at(
     );
     let disturbance = Disturbance {
         fault,
-        machine: (!is_wider).then_some(machine.number),
+        machine: (!affects_several).then_some(machine.number),
         hits_leader: machine.is_leader(),
         began: Instant::now(),
-        until: Instant::now() + time,
+        until: Instant::now() + duration,
         ended: None,
     };
-    world.liveness.during(disturbance, run(world, fault, machine, time, rng)).await;
+    world.liveness.during(disturbance, run(world, fault, machine, duration, rng)).await;
 }
 
-async fn run(world: &Rc<World>, fault: Fault, machine: &Machine, time: Duration, rng: &mut Rng) {
-    let until = Instant::now() + time;
+async fn run(
+    world: &Rc<World>,
+    fault: Fault,
+    machine: &Machine,
+    duration: Duration,
+    rng: &mut Rng,
+) {
+    let until = Instant::now() + duration;
     let slow_down = |thread, delay| machine.slowness.set(Some(Slowness { thread, delay, until }));
     match fault {
         Fault::Kill | Fault::PowerCut => {
@@ -86,20 +92,20 @@ async fn run(world: &Rc<World>, fault: Fault, machine: &Machine, time: Duration,
             }
         }
         Fault::Freeze => freeze(world, machine, until),
-        Fault::Isolate => isolate(world, machine, time),
+        Fault::Isolate => isolate(world, machine, duration),
         Fault::Exile => {
-            isolate(world, machine, time);
+            isolate(world, machine, duration);
             machine.kill(Loss::Process);
         }
         Fault::CutLink => {
-            world.wires.cut(&rng.one_of(&world.machines).peer_url, &machine.peer_url, time);
+            world.wires.cut(&rng.one_of(&world.machines).peer_url, &machine.peer_url, duration);
         }
         Fault::SlowDisk => match rng.pick(&[Thread::Log, Thread::Apply, Thread::Flusher]) {
-            Thread::Flusher => slow_down(Thread::Flusher, rng.pick(&[time / 10, time])),
+            Thread::Flusher => slow_down(Thread::Flusher, rng.pick(&[duration / 10, duration])),
             thread => slow_down(thread, millis(rng, &[50, 400])),
         },
-        Fault::HangLog => slow_down(Thread::Log, time),
-        Fault::HangApply => slow_down(Thread::Apply, time),
+        Fault::HangLog => slow_down(Thread::Log, duration),
+        Fault::HangApply => slow_down(Thread::Apply, duration),
         Fault::StallConnections => {
             world.delays.borrow_mut().push(Instant::now()..until);
             let stall = rng.pick(&[Link::stall, Link::stall_responses]);
@@ -108,7 +114,7 @@ async fn run(world: &Rc<World>, fault: Fault, machine: &Machine, time: Duration,
                 .links()
                 .iter()
                 .filter(|_| rng.chance(70))
-                .for_each(|link| stall(link, time));
+                .for_each(|link| stall(link, duration));
         }
         Fault::ResetConnections => {
             return machine.port.links().iter().filter(|_| rng.chance(70)).for_each(Link::reset);
@@ -122,7 +128,7 @@ async fn run(world: &Rc<World>, fault: Fault, machine: &Machine, time: Duration,
             // As with etcd, a single member would lose its quorum forever. The administrator makes one change at a time.
             if world.machines.len() > 1 && !world.changes_voters.replace(true) {
                 match fault {
-                    Fault::AddVoter => members::add_voter(world, time, rng).await,
+                    Fault::AddVoter => members::add_voter(world, duration, rng).await,
                     _ => members::replace(world, machine, rng).await,
                 }
                 world.changes_voters.set(false);
@@ -143,17 +149,17 @@ fn freeze(world: &World, machine: &Machine, until: Instant) {
     }
 }
 
-fn isolate(world: &World, machine: &Machine, time: Duration) {
+fn isolate(world: &World, machine: &Machine, duration: Duration) {
     for other in &world.machines {
-        world.wires.cut(&machine.peer_url, &other.peer_url, time);
-        world.wires.cut(&other.peer_url, &machine.peer_url, time);
+        world.wires.cut(&machine.peer_url, &other.peer_url, duration);
+        world.wires.cut(&other.peer_url, &machine.peer_url, duration);
     }
 }
 
 fn target<'w>(world: &'w World, rng: &mut Rng) -> &'w Machine {
     let leader = world.machines.iter().position(Machine::is_leader).filter(|_| rng.chance(30));
-    let any = rng.below(world.machines.len());
-    &world.machines[world.settings.victim.or(leader).unwrap_or(any)]
+    let random_machine = rng.below(world.machines.len());
+    &world.machines[world.settings.victim.or(leader).unwrap_or(random_machine)]
 }
 
 fn power_loss(rng: &mut Rng) -> Loss {
@@ -180,8 +186,11 @@ async fn stop(machine: &Machine, until: Instant) {
     while machine.is_running.get() && machine.exits.get() == exits {
         let lingers =
             machine.renewals_ended_at.get().is_some_and(|at| began <= at && at.elapsed() > LINGER);
-        let is_excused = machine.frozen_until.get() > began;
-        assert!(!lingers || is_excused, "a stop ends renewals long before the exit");
+        let is_exempt = machine.frozen_until.get() > began;
+        assert!(
+            !lingers || is_exempt,
+            "shutdown ends lease renewals long before the process exits"
+        );
         sleep(Duration::from_millis(100)).await;
     }
 }

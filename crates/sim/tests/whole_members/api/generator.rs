@@ -20,7 +20,7 @@ use super::world::World;
 /// Transactions are nested at most this deep.
 const DEPTH_MAX: usize = 3;
 /// The percentage of fields with a value that makes the request invalid.
-const MISTAKES: u64 = 1;
+const INVALID_PERCENT: u64 = 1;
 
 /// What the requests of several clients have in common.
 #[derive(Debug, Clone, Default)]
@@ -65,10 +65,12 @@ impl<'a> Generator<'a> {
         let mut wire = Vec::new();
         // The key comes first, because other values depend on it.
         let mut fields: Vec<&Field> =
-            message.fields.iter().filter(|it| it.oneof.is_none()).collect();
+            message.fields.iter().filter(|field| field.oneof.is_none()).collect();
         fields.sort_by_key(|field| field.name != "key");
         for oneof in 0..message.oneofs.len() {
-            fields.extend(self.choose(message.fields.iter().filter(|it| it.oneof == Some(oneof))));
+            fields.extend(
+                self.choose(message.fields.iter().filter(|field| field.oneof == Some(oneof))),
+            );
         }
         for field in fields {
             let count = if field.repeated { self.rng.pick(&[0, 1, 1, 1, 2, 3]) } else { 1 };
@@ -87,7 +89,7 @@ impl<'a> Generator<'a> {
             _ => 1,
         };
         let weighted: Vec<&Field> = fields.flat_map(|field| vec![field; weight(field)]).collect();
-        (!self.rng.chance(MISTAKES)).then(|| self.rng.pick(&weighted))
+        (!self.rng.chance(INVALID_PERCENT)).then(|| self.rng.pick(&weighted))
     }
 
     fn field(&mut self, field: &Field, wire: &mut Vec<u8>) {
@@ -98,7 +100,7 @@ impl<'a> Generator<'a> {
             Kind::Bytes => encoding::bytes::encode(tag, &self.bytes(&field.name), wire),
             Kind::Enum(id) => {
                 let names = (0..).map_while(|number| Schema::get().enum_name(id, number));
-                let is_invalid = field.name.starts_with("sort") && self.rng.chance(MISTAKES);
+                let is_invalid = field.name.starts_with("sort") && self.rng.chance(INVALID_PERCENT);
                 let count = names.count();
                 let number = if is_invalid { count } else { self.rng.below(count) };
                 encoding::int32::encode(tag, &(number as i32), wire);
@@ -124,17 +126,17 @@ impl<'a> Generator<'a> {
         let kv = self.current();
         let compacted = self.world.history().model.current().compacted;
         let latest = self.world.history().revision();
-        let near = self.rng.pick(&[-1, 0, 0, 0, 1]);
+        let offset = self.rng.pick(&[-1, 0, 0, 0, 1]);
         match name {
             "limit" => self.rng.pick(&[0, 0, 0, 1, 2, 5, -1]),
             "revision" if self.rng.chance(75) => 0,
-            "revision" => self.rng.pick(&[latest, compacted, kv.mod_revision]) + near,
-            "version" => kv.version + near,
-            "create_revision" => kv.create_revision + near,
-            "mod_revision" => kv.mod_revision + near,
+            "revision" => self.rng.pick(&[latest, compacted, kv.mod_revision]) + offset,
+            "version" => kv.version + offset,
+            "create_revision" => kv.create_revision + offset,
+            "mod_revision" => kv.mod_revision + offset,
             _ if name.ends_with("_revision") && self.rng.chance(85) => 0,
-            "min_mod_revision" | "max_mod_revision" => (kv.mod_revision + near).max(0),
-            "min_create_revision" | "max_create_revision" => (kv.create_revision + near).max(0),
+            "min_mod_revision" | "max_mod_revision" => (kv.mod_revision + offset).max(0),
+            "min_create_revision" | "max_create_revision" => (kv.create_revision + offset).max(0),
             "lease" => self.lease(&kv),
             _ => panic!("the generator has no rule for a field: {name}"),
         }
@@ -144,18 +146,18 @@ impl<'a> Generator<'a> {
     fn lease(&mut self, kv: &KeyValue) -> i64 {
         let history = self.world.history();
         let live = history.model.current().leases.iter();
-        let mut all = vec![kv.lease];
-        all.extend(live.chain(history.leases.keys().take(1)));
+        let mut candidates = vec![kv.lease];
+        candidates.extend(live.chain(history.leases.keys().take(1)));
         match self.target.lease {
             Some(lease) if self.rng.chance(80) => lease,
             _ if self.rng.chance(70) => 0,
-            _ => self.rng.pick(&all),
+            _ => self.rng.pick(&candidates),
         }
     }
 
     fn bytes(&mut self, name: &str) -> Bytes {
         match name {
-            "key" if self.rng.chance(MISTAKES) => Bytes::new(),
+            "key" if self.rng.chance(INVALID_PERCENT) => Bytes::new(),
             "key" => {
                 let prefix = if self.rng.chance(5) { KEYS } else { self.prefix };
                 let shared = self.target.key.clone().filter(|_| self.rng.chance(60));
@@ -170,8 +172,9 @@ impl<'a> Generator<'a> {
 
     /// A range stays within the prefix of its key, because the checks of locks assume that nobody else deletes them.
     fn range_end(&mut self) -> Bytes {
-        let prefix =
-            [KEYS, SECRETS, LAST].into_iter().find(|it| self.key.starts_with(it.as_bytes()));
+        let prefix = [KEYS, SECRETS, LAST]
+            .into_iter()
+            .find(|prefix| self.key.starts_with(prefix.as_bytes()));
         let Some(prefix) = prefix else { return Bytes::new() };
         match self.rng.below(8) {
             0 if prefix == LAST => Bytes::from_static(&[0]),
@@ -185,7 +188,7 @@ impl<'a> Generator<'a> {
     /// Independent fields would make most transactions invalid or their comparisons trivial, so this aligns most of them.
     fn harmonize(&mut self, request: &mut Request) {
         match request {
-            Request::RequestPut(put) if !self.rng.chance(5 * MISTAKES) => {
+            Request::RequestPut(put) if !self.rng.chance(5 * INVALID_PERCENT) => {
                 put.ignore_value &= self.rng.chance(50);
                 put.ignore_lease &= self.rng.chance(50);
                 put.value.truncate(if put.ignore_value { 0 } else { usize::MAX });
@@ -196,7 +199,9 @@ impl<'a> Generator<'a> {
                     self.harmonize_compare(compare);
                 }
                 let operations = txn.success.iter_mut().chain(&mut txn.failure);
-                operations.filter_map(|it| it.request.as_mut()).for_each(|it| self.harmonize(it));
+                operations
+                    .filter_map(|operation| operation.request.as_mut())
+                    .for_each(|operation| self.harmonize(operation));
             }
             _ => {}
         }

@@ -16,7 +16,7 @@ use etched_wal::{Entry, EntryKind};
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::client::Place;
+use super::client::ServerInstance;
 use super::model::{Access, Caller, Command, Model, Span, UserCommand};
 
 /// The name of the user, and of the role, whose permissions change during a run.
@@ -60,7 +60,7 @@ pub(super) struct History {
     /// The last entry that any member has applied.
     pub(super) index: u64,
     /// The indexes that each process has reached, and when.
-    progress: BTreeMap<Place, Vec<(Instant, u64)>>,
+    progress: BTreeMap<ServerInstance, Vec<(Instant, u64)>>,
     /// The members from each index on.
     members: Vec<(u64, Vec<Member>)>,
     /// The events of each revision.
@@ -83,14 +83,15 @@ impl History {
     /// Checks and records the entries that a process has just applied. `members` returns its members after them.
     pub(super) fn record(
         &mut self,
-        place: Place,
+        instance: ServerInstance,
         journal: Journal,
         members: impl FnOnce() -> Vec<Member>,
     ) {
         let Some(last) = journal.entries.last().map(|(entry, ..)| entry.index) else { return };
         let changes_members =
             |entry: &Entry| entry.index > self.index && entry.kind != EntryKind::Normal;
-        if self.members.is_empty() || journal.entries.iter().any(|it| changes_members(&it.0)) {
+        if self.members.is_empty() || journal.entries.iter().any(|entry| changes_members(&entry.0))
+        {
             self.members.push((last, members()));
         }
         for (entry, error, revision) in journal.entries {
@@ -98,25 +99,30 @@ impl History {
             if index > self.index {
                 self.index = index;
                 if entry.kind == EntryKind::Normal {
-                    self.follow(index, InternalRaftRequest::decode(entry.data).expect("a request"));
+                    self.follow(
+                        index,
+                        InternalRaftRequest::decode(entry.data)
+                            .expect("the entry decodes as a request"),
+                    );
                 }
             }
             self.check_result(index, error, revision);
         }
-        self.progress.entry(place).or_default().push((Instant::now(), last));
-        for records in journal.records.chunk_by(|one, other| one.0.main == other.0.main) {
+        self.progress.entry(instance).or_default().push((Instant::now(), last));
+        for records in journal.records.chunk_by(|left, right| left.0.main == right.0.main) {
             let revision = records[0].0.main;
             let events: Vec<Event> = records.iter().map(crate::checks::event).collect();
             let times = self.applied_at.entry(revision).or_default();
-            times.entry(place.machine).or_insert(Instant::now());
+            times.entry(instance.machine).or_insert(Instant::now());
             let is_expected = self.events.get(&revision) == Some(&events);
             assert!(is_expected, "a member's events differ from the model: revision {revision}");
         }
     }
 
     fn check_result(&self, index: u64, error: Option<Error>, revision: i64) {
-        let logged = self.model.entries_after(index - 1).first().filter(|it| it.index == index);
-        let command = logged.map(|it| &it.command);
+        let logged =
+            self.model.entries_after(index - 1).first().filter(|entry| entry.index == index);
+        let command = logged.map(|entry| &entry.command);
         if let Some(logged) = logged {
             let expected = logged.result.as_ref().err().copied();
             assert_eq!(error, expected, "an entry's result differs from the model: {command:?}");
@@ -134,13 +140,16 @@ impl History {
         if !events.is_empty() {
             self.events.insert(revision, events);
         }
-        for id in numbers_of(&command) {
-            assert!(self.values.insert(id.clone()), "a write is doubled or was refused: {id:?}");
+        for id in value_ids(&command) {
+            assert!(
+                self.values.insert(id.clone()),
+                "a write is applied twice or after its rejection: {id:?}"
+            );
         }
         match command {
             Command::Grant { id, .. } => _ = self.leases.insert(id, Lease::default()),
             Command::Revoke(id) => {
-                let lease = self.leases.get_mut(&id).expect("it was granted");
+                let lease = self.leases.get_mut(&id).expect("the lease was granted");
                 lease.revoked = Some(Revocation { at: Instant::now(), revision });
                 lease.check(id);
             }
@@ -171,14 +180,18 @@ impl History {
     }
 
     /// The last entry that a process had applied before `time`. A snapshot or a restart may have brought it further.
-    pub(super) fn known_at(&self, place: Place, time: Instant) -> u64 {
-        let steps = self.progress.get(&place).map_or(&[][..], Vec::as_slice);
+    pub(super) fn known_at(&self, instance: ServerInstance, time: Instant) -> u64 {
+        let steps = self.progress.get(&instance).map_or(&[][..], Vec::as_slice);
         steps[..steps.partition_point(|(at, _)| *at < time)].last().map_or(0, |(_, index)| *index)
     }
 
     /// The last entry that any member had applied before `time`.
     pub(super) fn index_at(&self, time: Instant) -> u64 {
-        self.progress.keys().map(|place| self.known_at(*place, time)).max().unwrap_or_default()
+        self.progress
+            .keys()
+            .map(|instance| self.known_at(*instance, time))
+            .max()
+            .unwrap_or_default()
     }
 
     /// The lists of members at `index` and later.
@@ -197,7 +210,7 @@ impl History {
     /// Checks that a response is not older than `floor`, and returns its revision.
     pub(super) fn observe(&mut self, header: Option<ResponseHeader>, floor: i64) -> i64 {
         let revision = header.expect("a response has a header").revision;
-        assert!(revision <= self.revision(), "a response invents a revision: {revision}");
+        assert!(revision <= self.revision(), "a response has a future revision: {revision}");
         assert!(revision >= floor, "a response is stale: revision {revision} after {floor}");
         self.seen = self.seen.max(revision);
         revision
@@ -205,7 +218,7 @@ impl History {
 
     /// Records that a client was told that this write has had no effect.
     pub(super) fn refuse(&mut self, command: &Command) {
-        for id in numbers_of(command) {
+        for id in value_ids(command) {
             assert!(self.values.insert(id.clone()), "a refused write was applied: {id:?}");
         }
     }
@@ -218,9 +231,9 @@ impl History {
         self.model.versions.range(span, revision)
     }
 
-    /// The events of some keys at the revisions `from..=upto`.
-    pub(super) fn events(&self, span: &Span, from: i64, upto: i64) -> Vec<Event> {
-        let revisions = self.events.range(from..).take_while(|(revision, _)| **revision <= upto);
+    /// The events of some keys at the revisions `from..=up_to`.
+    pub(super) fn events(&self, span: &Span, from: i64, up_to: i64) -> Vec<Event> {
+        let revisions = self.events.range(from..).take_while(|(revision, _)| **revision <= up_to);
         let matches = |event: &&Event| event.kv.as_ref().is_some_and(|kv| span.contains(&kv.key));
         revisions.flat_map(|(_, events)| events).filter(matches).cloned().collect()
     }
@@ -232,12 +245,17 @@ impl History {
 
     /// Returns the time at which a revision was first applied on any machine.
     pub(super) fn time_of(&self, revision: i64) -> Instant {
-        *self.applied_at[&revision].values().min().expect("one has applied it")
+        *self.applied_at[&revision].values().min().expect("a member has applied the revision")
     }
 
     /// The last revision that any machine had applied at `time`.
     pub(super) fn revision_at(&self, time: Instant) -> i64 {
-        self.events.keys().rev().copied().find(|it| self.time_of(*it) <= time).unwrap_or(1)
+        self.events
+            .keys()
+            .rev()
+            .copied()
+            .find(|revision| self.time_of(*revision) <= time)
+            .unwrap_or(1)
     }
 
     pub(super) fn applied_at(&self, machine: usize, revision: i64) -> Option<Instant> {
@@ -252,7 +270,7 @@ impl History {
     }
 
     pub(super) fn release(&mut self, id: i64) {
-        self.leases.get_mut(&id).expect("it was granted").is_released = true;
+        self.leases.get_mut(&id).expect("the lease was granted").is_released = true;
     }
 }
 
@@ -269,7 +287,7 @@ impl Lease {
 }
 
 /// The unique numbers of the values in all branches of a write. Locks and elections have none.
-fn numbers_of(command: &Command) -> Vec<Bytes> {
+fn value_ids(command: &Command) -> Vec<Bytes> {
     let number = |value: &Bytes| Some(value.slice(..value.iter().position(|byte| *byte == b':')?));
     command.puts().into_iter().filter_map(|put| number(&put.value)).collect()
 }

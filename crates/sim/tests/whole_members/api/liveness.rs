@@ -109,73 +109,89 @@ impl Liveness {
 
     /// Records a fault while `effect` runs.
     pub(super) async fn during(&self, disturbance: Disturbance, effect: impl Future<Output = ()>) {
-        let at = self.all.borrow().len();
+        let index = self.all.borrow().len();
         self.all.borrow_mut().push(disturbance);
         self.recovered_at.take();
         effect.await;
-        self.all.borrow_mut()[at].ended = Some(Instant::now());
+        self.all.borrow_mut()[index].ended = Some(Instant::now());
     }
 
     /// The faults that may have had an effect since `time`.
     pub(super) fn since(&self, time: Instant) -> Vec<Disturbance> {
         let recovery = if self.size == 1 { RECOVERY_ALONE } else { self.recovery };
         let all = self.all.borrow();
-        all.iter().filter(|it| it.ended.is_none_or(|end| time < end + recovery)).copied().collect()
+        all.iter()
+            .filter(|disturbance| disturbance.ended.is_none_or(|end| time < end + recovery))
+            .copied()
+            .collect()
     }
 
     /// Whether the cluster has had no excuse for any failure since `time`. A missing voter is none.
     pub(super) fn is_healthy_since(&self, time: Instant) -> bool {
-        self.since(time).iter().all(|it| it.fault == Fault::AddVoter)
+        self.since(time).iter().all(|disturbance| disturbance.fault == Fault::AddVoter)
             && !self.has_split_vote_since(time)
     }
 
     /// Whether every fault had ended by `time`, although the cluster may still be recovering.
     pub(super) fn is_repaired_since(&self, time: Instant) -> bool {
-        self.all.borrow().iter().all(|it| it.ended.is_some_and(|end| end <= time))
+        self.all.borrow().iter().all(|disturbance| disturbance.ended.is_some_and(|end| end <= time))
     }
 
     /// When the last of the current faults is planned to end.
     pub(super) fn repaired_at(&self) -> Option<Instant> {
-        self.all.borrow().iter().filter(|it| it.ended.is_none()).map(|it| it.until).max()
+        self.all
+            .borrow()
+            .iter()
+            .filter(|disturbance| disturbance.ended.is_none())
+            .map(|disturbance| disturbance.until)
+            .max()
     }
 
     /// The only fault since `time`, if it leaves a quorum.
     pub(super) fn sole(&self, time: Instant) -> Option<Disturbance> {
-        let [only] = self.since(time)[..] else { return None };
-        (self.size > 1 && only.machine.is_some()).then_some(only)
+        let [disturbance] = self.since(time)[..] else { return None };
+        (self.size > 1 && disturbance.machine.is_some()).then_some(disturbance)
     }
 
     /// The only fault since `time`, if it had then lasted for `age`, and lasts until now.
     pub(super) fn lasting(&self, time: Instant, age: Duration) -> Option<Disturbance> {
-        self.sole(time).filter(|it| it.began + age <= time && Instant::now() < it.until)
+        self.sole(time).filter(|disturbance| {
+            disturbance.began + age <= time && Instant::now() < disturbance.until
+        })
     }
 
     /// Whether all faults since `time` have hit the same member of a cluster.
     pub(super) fn has_one_victim_since(&self, time: Instant) -> bool {
         let faults = self.since(time);
         self.size > 1
-            && faults.iter().all(|it| it.machine.is_some() && it.machine == faults[0].machine)
+            && faults.iter().all(|disturbance| {
+                disturbance.machine.is_some() && disturbance.machine == faults[0].machine
+            })
     }
 
     /// Whether `machine` has belonged to a working quorum since `time`, while another machine had faults.
     pub(super) fn spares(&self, machine: usize, time: Instant) -> bool {
         let faults = self.since(time);
         let Some(victim) = faults.first().and_then(|first| first.machine) else { return false };
-        let has_disk_fault = faults.iter().any(Disturbance::is_of_disk);
+        let has_disk_fault = faults.iter().any(Disturbance::is_disk_fault);
         let delay = if has_disk_fault { self.recovery } else { self.failover };
         // When one of several faults ends, the victim may become the leader while another one continues.
         // The victim may also resume a campaign that an earlier fault caused, and so depose the leader.
-        let overlaps = |it: &Disturbance| self.since(it.began).len() > 1;
-        let changed = |it: &Disturbance| it.ended.filter(|_| overlaps(it)).unwrap_or(it.began);
+        let overlaps = |disturbance: &Disturbance| self.since(disturbance.began).len() > 1;
+        let changed = |disturbance: &Disturbance| {
+            disturbance.ended.filter(|_| overlaps(disturbance)).unwrap_or(disturbance.began)
+        };
         machine < self.size
             && machine != victim
             && !self.has_split_vote_since(time)
-            && faults.iter().all(|it| it.machine == Some(victim) && changed(it) + delay <= time)
+            && faults.iter().all(|disturbance| {
+                disturbance.machine == Some(victim) && changed(disturbance) + delay <= time
+            })
     }
 }
 
 impl Disturbance {
-    pub(super) fn is_of_disk(&self) -> bool {
+    pub(super) fn is_disk_fault(&self) -> bool {
         matches!(self.fault, Fault::SlowDisk | Fault::HangLog | Fault::HangApply)
     }
 

@@ -28,7 +28,7 @@ pub(super) struct Slowness {
 
 /// Whether a machine runs a process, and for which reasons that process may exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum Membership {
     Member,
     /// The member may have been removed.
     Leaving,
@@ -60,7 +60,7 @@ pub(super) struct Machine {
     /// The services of the running member.
     pub(super) api: RefCell<Option<Arc<Api>>>,
     pub(super) is_running: Cell<bool>,
-    pub(super) standing: Cell<Standing>,
+    pub(super) membership: Cell<Membership>,
     /// The number of processes that have exited. A restart on a snapshot stays in the same process.
     pub(super) exits: Cell<u64>,
     /// The number of restarts on a snapshot.
@@ -95,8 +95,8 @@ impl Machine {
             ..settings.config.clone()
         };
         // An operator starts each machine by hand.
-        let standing =
-            if settings.operator.is_some() { Standing::Removed } else { Standing::Member };
+        let membership =
+            if settings.operator.is_some() { Membership::Removed } else { Membership::Member };
         Self {
             number,
             peer_url: initial(number).peer_urls.remove(0),
@@ -106,7 +106,7 @@ impl Machine {
             port: Rc::default(),
             api: RefCell::default(),
             is_running: Cell::new(false),
-            standing: Cell::new(standing),
+            membership: Cell::new(membership),
             exits: Cell::new(0),
             snapshots: Cell::new(0),
             stop: watch::Sender::new(false),

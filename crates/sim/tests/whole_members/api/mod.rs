@@ -108,34 +108,40 @@ impl Case<'_> {
 
 /// Runs the given actions of a case in a new process. Returns the failure message if a check fails.
 fn attempt(case: Case<'_>, actions: &[usize]) -> Result<Outcome, String> {
-    let mut child = Command::new(std::env::current_exe().expect("this program"));
+    let mut child =
+        Command::new(std::env::current_exe().expect("the path of the test binary is known"));
     child.args(["--exact", case.profile.test, "--nocapture"]).stdin(Stdio::null());
     child.env("ETCHED_SEED", case.seed.to_string()).env(ACTIONS, format!("{actions:?}"));
     child.envs(case.scenario.map(|name| (SCENARIO, name)));
-    let ended = child.output().expect("a process");
-    let output = String::from_utf8_lossy(&ended.stdout);
+    let child_output = child.output().expect("the child process starts");
+    let output = String::from_utf8_lossy(&child_output.stdout);
     if crate::number("ETCHED_SIM_LOG").is_some() {
         println!("{output}");
     }
     match output.lines().find_map(|line| line.split_once(OUTCOME)) {
-        Some((_, outcome)) => Ok(serde_json::from_str(outcome).expect("an outcome")),
-        None => Err(format!("{}({})", String::from_utf8_lossy(&ended.stderr), ended.status)),
+        Some((_, outcome)) => Ok(serde_json::from_str(outcome).expect("the outcome is valid JSON")),
+        None => Err(format!(
+            "{}({})",
+            String::from_utf8_lossy(&child_output.stderr),
+            child_output.status
+        )),
     }
 }
 
 /// Runs a case. If it fails, prints the fewest actions that lead to the same failure, unless `ETCHED_SHRINK` is 0.
 fn run(case: Case<'_>) -> Outcome {
     let plan = case.plan();
-    let all: Vec<usize> = (0..plan.actions.len()).collect();
-    attempt(case, &all).unwrap_or_else(|failure| {
+    let all_actions: Vec<usize> = (0..plan.actions.len()).collect();
+    attempt(case, &all_actions).unwrap_or_else(|failure| {
         let scenario = case.scenario.map(|name| format!("{SCENARIO}={name} "));
         let name = format!("{}ETCHED_SEED={}", scenario.unwrap_or_default(), case.seed);
         println!("{name} fails, and that seed alone repeats it: {failure}");
         assert_ne!(crate::number("ETCHED_SHRINK"), Some(0), "{name} fails");
-        let fails = |fewer: &[usize]| attempt(case, fewer).err();
-        let (fewer, failure) = shrink::fewest(all, &failure, SHRINK_RUNS_MAX, fails);
-        let actions: Vec<_> = fewer.iter().map(|at| format!("{:?}", plan.actions[*at])).collect();
-        panic!("{name} {ACTIONS}='{fewer:?}': {failure}\n{}", actions.join("\n"));
+        let fails = |subset: &[usize]| attempt(case, subset).err();
+        let (subset, failure) = shrink::minimize(all_actions, &failure, SHRINK_RUNS_MAX, fails);
+        let actions: Vec<_> =
+            subset.iter().map(|index| format!("{:?}", plan.actions[*index])).collect();
+        panic!("{name} {ACTIONS}='{subset:?}': {failure}\n{}", actions.join("\n"));
     })
 }
 
@@ -146,7 +152,7 @@ fn run_here(case: Case<'_>, actions: &[usize]) {
         // A debug assertion of h2 can fail when a kill drops a connection, which a real kill does not.
         let file = panic.location().map_or("", |location| location.file());
         if file.contains("/h2-")
-            && panic.payload_as_str().is_some_and(|it| it.contains("has_streams"))
+            && panic.payload_as_str().is_some_and(|message| message.contains("has_streams"))
         {
             return;
         }
@@ -155,23 +161,26 @@ fn run_here(case: Case<'_>, actions: &[usize]) {
     }));
     entropy::fix(case.seed);
     let mut plan = case.plan();
-    plan.actions = actions.iter().map(|at| plan.actions[*at]).collect();
+    plan.actions = actions.iter().map(|index| plan.actions[*index]).collect();
     let (sender, outcome) = std::sync::mpsc::channel();
     let thread = std::thread::Builder::new().stack_size(64 << 20);
-    let rare = case.profile.branches;
-    let run = move || script::run(plan).into_iter().chain(summary::take(rare)).collect::<Outcome>();
-    thread.spawn(move || sender.send(run())).expect("a thread");
-    let outcome = outcome.recv_timeout(REAL_TIME_MAX).expect("a run ends");
-    println!("{OUTCOME}{}", serde_json::to_string(&outcome).expect("numbers"));
+    let rare_branches = case.profile.branches;
+    let run = move || {
+        script::run(plan).into_iter().chain(summary::take(rare_branches)).collect::<Outcome>()
+    };
+    thread.spawn(move || sender.send(run())).expect("the thread starts");
+    let outcome =
+        outcome.recv_timeout(REAL_TIME_MAX).expect("the run finishes within the time limit");
+    println!("{OUTCOME}{}", serde_json::to_string(&outcome).expect("the counters serialize"));
 }
 
 /// Runs a scenario until it has reached its situation often enough. Returns the outcome of the last run.
-fn run_until_reached(profile: &'static Profile, (name, counter, least): Goal) -> Outcome {
+fn run_until_reached(profile: &'static Profile, (name, counter, min): Goal) -> Outcome {
     let mut occurrences = 0;
     for seed in 1..=SCENARIO_SEEDS_MAX {
         let outcome = run(Case { profile, seed, scenario: Some(name) });
         occurrences += outcome.get(counter).copied().unwrap_or_default();
-        if occurrences >= least {
+        if occurrences >= min {
             return outcome;
         }
     }
@@ -187,12 +196,12 @@ fn simulate(profile: &'static Profile) -> Option<Outcome> {
         run_here(case(crate::number("ETCHED_SEED").expect("a seed")), &actions);
         return None;
     }
-    let mut all = Outcome::new();
+    let mut totals = Outcome::new();
     let mut summary = Summary::new(profile.name, profile.branches);
     let mut add = |outcome: Outcome| {
         summary.add(&outcome);
         for (name, count) in outcome.into_iter().filter(|(name, _)| name != "trace") {
-            *all.entry(name).or_default() += count;
+            *totals.entry(name).or_default() += count;
         }
     };
     let seeds = seeds::selected(profile.fixed_seeds);
@@ -203,18 +212,18 @@ fn simulate(profile: &'static Profile) -> Option<Outcome> {
         seeds::run_in_parallel(0..scenarios.len() as u64, run_scenario, add);
     }
     summary.finish();
-    Some(all)
+    Some(totals)
 }
 
 #[test]
 fn simulated_clients_observe_the_api_guarantees() {
-    let Some(all) = simulate(&CLIENTS) else { return };
-    print!("{}", counters(&all));
+    let Some(totals) = simulate(&CLIENTS) else { return };
+    print!("{}", counters(&totals));
     // A split vote excuses a late leader, so a fault that makes them common must fail here.
-    let count = |name| all.get(name).copied().unwrap_or_default();
-    assert!(count("split votes") <= 8 + count("elections") / 8, "too many split votes: {all:?}");
+    let count = |name| totals.get(name).copied().unwrap_or_default();
+    assert!(count("split votes") <= 8 + count("elections") / 8, "too many split votes: {totals:?}");
     if seeds::are_fixed() {
-        check_enough_happens(&all);
+        check_min_counts(&totals);
     }
 }
 
@@ -224,7 +233,7 @@ fn simulated_operator_actions_lose_no_data() {
 }
 
 /// Returns the main counters, one subject on each line.
-fn counters(all: &Outcome) -> String {
+fn counters(totals: &Outcome) -> String {
     const LINES: [&[&str]; 7] = [
         &["calls", "JSON calls", "proxied calls", "calls without a deadline"],
         &["reads", "writes", "generated requests", "races"],
@@ -234,14 +243,15 @@ fn counters(all: &Outcome) -> String {
         &["renewals", "wins", "abandoned keys", "denials"],
         &["faults", "elections", "split votes", "snapshots"],
     ];
-    let counter = |name: &&str| format!("{} {name}", all.get(*name).copied().unwrap_or_default());
+    let counter =
+        |name: &&str| format!("{} {name}", totals.get(*name).copied().unwrap_or_default());
     let line =
         |names: &[&str]| format!("  {}\n", Vec::from_iter(names.iter().map(counter)).join(", "));
     LINES.map(line).concat()
 }
 
-fn check_enough_happens(all: &Outcome) {
-    for (name, least) in [
+fn check_min_counts(totals: &Outcome) {
+    for (name, min) in [
         ("calls", 1000),
         ("JSON calls", 100),
         ("proxied calls", 100),
@@ -261,7 +271,7 @@ fn check_enough_happens(all: &Outcome) {
         ("faults", 10),
         ("snapshots", 1),
     ] {
-        assert!(all.get(name) >= Some(&least), "too few {name}: {all:?}");
+        assert!(totals.get(name) >= Some(&min), "too few {name}: {totals:?}");
     }
 }
 

@@ -146,12 +146,12 @@ impl PeerHttp for Dialer {
     ) -> ResponseFuture<'a, ChunkReceiver> {
         Box::pin(async move {
             Ok(self.request(url, request, false, idle).await?.map(|body| {
-                let (sender, pieces) = mpsc::channel(2);
+                let (sender, chunks) = mpsc::channel(2);
                 sender
                     .try_send(Some(body))
                     .and_then(|()| sender.try_send(None))
-                    .expect("space for two");
-                pieces
+                    .expect("the channel has capacity for both chunks");
+                chunks
             }))
         })
     }
@@ -200,11 +200,11 @@ impl Wires {
         Dialer { from: from.to_owned(), calls: self.calls.clone() }
     }
 
-    /// Drops all traffic from `from` to `to` for the duration `time`.
-    pub(super) fn cut(&self, from: &str, to: &str, time: Duration) {
+    /// Drops all traffic from `from` to `to` for `duration`.
+    pub(super) fn cut(&self, from: &str, to: &str, duration: Duration) {
         let mut cuts = self.cuts.borrow_mut();
         let until = cuts.entry((from.to_owned(), to.to_owned())).or_insert_with(clock::now);
-        *until = (*until).max(clock::now() + time);
+        *until = (*until).max(clock::now() + duration);
     }
 
     /// Ends all partitions and losses.
@@ -226,7 +226,7 @@ impl Wires {
     pub(super) fn close(&self, url: &str) {
         self.listeners.borrow_mut().remove(url);
         for peer in self.members() {
-            peer.streams.open.lock().retain(|_, (at, _)| at != url);
+            peer.streams.open.lock().retain(|_, (peer_url, _)| peer_url != url);
         }
     }
 
@@ -248,7 +248,7 @@ impl Wires {
     /// Describes every listening process, for a failure message.
     pub(super) fn summary(&self) -> String {
         let describe = |(url, listener): (&String, &Listener)| match listener {
-            Listener::Standby(pages) => format!("{url}: {:?}", Bytes::from(pages.status())),
+            Listener::Standby(endpoints) => format!("{url}: {:?}", Bytes::from(endpoints.status())),
             Listener::Member(peer) => format!(
                 "{url}: member {:x}, {:?}, leader {:x?}, members {:x?}, {:?}",
                 peer.state.member_id,
@@ -263,20 +263,21 @@ impl Wires {
 
     /// Opens a member's missing streams, with the same checks as the real transport.
     pub(super) fn dial(&self, from: &Peer) {
-        let own = &from.state;
-        let own_url = &from.state.config.advertise_peer_urls[0];
-        for member in own.cluster.members().into_iter().filter(|member| member.id != own.member_id)
+        let local = &from.state;
+        let local_url = &from.state.config.advertise_peer_urls[0];
+        for member in
+            local.cluster.members().into_iter().filter(|member| member.id != local.member_id)
         {
             let url = &member.peer_urls[0];
-            if self.is_cut(own_url, url) || self.is_cut(url, own_url) {
+            if self.is_cut(local_url, url) || self.is_cut(url, local_url) {
                 continue;
             }
             let to = match self.listeners.borrow().get(url) {
-                Some(Listener::Member(to)) if to.state.cluster_id == own.cluster_id => {
+                Some(Listener::Member(to)) if to.state.cluster_id == local.cluster_id => {
                     Rc::clone(to)
                 }
-                Some(Listener::Standby(pages)) => {
-                    pages.callers.add(own_url);
+                Some(Listener::Standby(endpoints)) => {
+                    endpoints.callers.add(local_url);
                     continue;
                 }
                 _ => continue,
@@ -290,18 +291,18 @@ impl Wires {
                     &from.config.advertise_peer_urls[0],
                 )
             };
-            if to.state.cluster.read().removed.contains(&own.member_id) {
-                own.lifecycle.stop_as_removed();
-            } else if own.peers.active_since(member.id).is_none()
-                && accepts(&to.state, own)
-                && accepts(own, &to.state)
+            if to.state.cluster.read().removed.contains(&local.member_id) {
+                local.lifecycle.stop_as_removed();
+            } else if local.peers.active_since(member.id).is_none()
+                && accepts(&to.state, local)
+                && accepts(local, &to.state)
                 && to.state.member_id == member.id
             {
                 from.streams
                     .open
                     .lock()
                     .insert(member.id, (member.peer_urls[0].clone(), clock::now()));
-                to.streams.open.lock().insert(own.member_id, (own_url.clone(), clock::now()));
+                to.streams.open.lock().insert(local.member_id, (local_url.clone(), clock::now()));
             }
         }
     }
@@ -320,15 +321,15 @@ impl Wires {
                 let url = url.filter(|_| !(has_request && self.loses_requests.get()));
                 if message.entries.iter().any(|entry| entry.r#type() == EntryType::EntryConfChange)
                     && let Some(url) = &url
-                    && let Some(time) = self.cut_after_change.take()
+                    && let Some(duration) = self.cut_after_change.take()
                 {
-                    self.cut(from.url(), url, time);
+                    self.cut(from.url(), url, duration);
                 }
                 let to = url.and_then(|url| self.member_at(&url));
                 (
                     to.as_ref().map(Rc::downgrade),
                     message,
-                    view.map(|view| Body::new(&view, true).expect("a sound store")),
+                    view.map(|view| Body::new(&view, true).expect("the store is readable")),
                 )
             })
             .collect::<Vec<_>>();
@@ -349,7 +350,7 @@ impl Wires {
                         let received = to.state.internals().received;
                         let take = || snapshots::take(disk, received, &mark, &body);
                         std::thread::scope(|scope| scope.spawn(take).join())
-                            .expect("no panic")
+                            .expect("the thread does not panic")
                             .is_err()
                     });
                     sender.raft.send(Event::SnapshotSent(message.to(), to.is_some()));
@@ -379,8 +380,8 @@ impl Wires {
         }
         let listener = self.listeners.borrow().get(&to)?.clone();
         let response = match listener {
-            Listener::Standby(pages) if request.uri() == STATUS => {
-                Response::new(pages.status().into())
+            Listener::Standby(endpoints) if request.uri() == STATUS => {
+                Response::new(endpoints.status().into())
             }
             Listener::Standby(_) => return None,
             Listener::Member(peer) => {

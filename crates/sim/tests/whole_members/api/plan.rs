@@ -142,14 +142,14 @@ pub(super) struct Settings {
     pub(super) retention: Duration,
     pub(super) proxy: Option<ProxySettings>,
     /// A scenario can give all clients the same habits.
-    pub(super) habits: Option<ClientHabits>,
+    pub(super) client_settings: Option<ClientSettings>,
     /// If set, the actions are an operator's procedures.
-    pub(super) operator: Option<operator::Habits>,
+    pub(super) operator: Option<operator::OperatorSettings>,
 }
 
 /// Such a client has the victim as its first endpoint, sets no deadline and does not require a leader.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ClientHabits {
+pub(super) struct ClientSettings {
     pub(super) style: Style,
     pub(super) endpoints: usize,
 }
@@ -298,7 +298,7 @@ fn settings(seed: u64, rng: &mut Rng) -> Settings {
         },
         has_bursts: focus == Focus::Watches && rng.chance(25),
         proxy,
-        habits: None,
+        client_settings: None,
         operator: None,
     }
 }
@@ -393,7 +393,7 @@ fn generated_workloads(settings: &Settings, rng: &mut Rng) -> Vec<Workload> {
         (Workload::Race(Subject::Lease), percent(Focus::Leases)),
         (Workload::Race(Subject::User), percent(Focus::Rights) * has_users),
     ];
-    chances.into_iter().filter(|(_, percent)| rng.chance(*percent)).map(|it| it.0).collect()
+    chances.into_iter().filter(|(_, percent)| rng.chance(*percent)).map(|choice| choice.0).collect()
 }
 
 fn workloads(settings: &Settings, rng: &mut Rng) -> Vec<Workload> {

@@ -43,14 +43,14 @@ impl Proxy {
 }
 
 /// Runs the processes of the proxy, one after the other.
-pub(super) async fn live(world: Rc<World>) {
-    let Some(chosen) = world.settings.proxy else { return };
+pub(super) async fn run_forever(world: Rc<World>) {
+    let Some(options) = world.settings.proxy else { return };
     let proxy = &world.proxy;
     loop {
         proxy.port.open();
         let network = Rc::clone(&world);
-        let dialer = Box::new(move |address: &str| dial(&network, address, chosen.latency));
-        let run = run_in_memory(settings(chosen), dialer, async || proxy.port.accept().await);
+        let dialer = Box::new(move |address: &str| dial(&network, address, options.latency));
+        let run = run_in_memory(settings(options), dialer, async || proxy.port.accept().await);
         let local = LocalSet::new();
         tokio::select! {
             biased;
@@ -76,16 +76,16 @@ fn dial(world: &World, address: &str, latency: Duration) -> io::Result<DuplexStr
 }
 
 /// The members advertise other names than these endpoints have, so an automatic sync replaces all of them.
-fn settings(chosen: ProxySettings) -> Settings {
+fn settings(options: ProxySettings) -> Settings {
     let endpoint = |number| format!("localhost:{}", FIRST_CLIENT_PORT + number);
     let timeout = Duration::from_secs(20);
     Settings {
         listen_addr: String::new(),
         metrics_addr: String::new(),
         client_tls: None,
-        endpoints: (0..chosen.endpoints).map(endpoint).collect(),
+        endpoints: (0..options.endpoints).map(endpoint).collect(),
         discovery: Discovery::default(),
-        sync_interval: chosen.sync_interval,
+        sync_interval: options.sync_interval,
         server_tls: None,
         skip_verify: false,
         keep_alive: KeepAlive { interval: Duration::ZERO, timeout, without_calls: false },
@@ -98,7 +98,7 @@ fn settings(chosen: ProxySettings) -> Settings {
         ping_interval: Duration::from_hours(2),
         ping_timeout: timeout,
         pprof: false,
-        ordering: chosen.ordering,
+        ordering: options.ordering,
         log_messages: false,
     }
 }

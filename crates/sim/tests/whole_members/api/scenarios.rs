@@ -11,7 +11,7 @@ use etched_system::Budgets;
 
 use super::Goal;
 use super::client::Style;
-use super::plan::{Action, Auth, ClientHabits, FAR, Fault, Kind, Plan, ProxySettings, Workload};
+use super::plan::{Action, Auth, ClientSettings, FAR, Fault, Kind, Plan, ProxySettings, Workload};
 use super::workloads::generated::Subject;
 
 /// The machine that faults hit, and that most clients use first.
@@ -49,7 +49,7 @@ const SCENARIOS: &[Scenario] = &[
 ];
 
 pub(super) fn all() -> Vec<Goal> {
-    SCENARIOS.iter().map(|(name, counter, least, _)| (*name, *counter, *least)).collect()
+    SCENARIOS.iter().map(|(name, counter, min, _)| (*name, *counter, *min)).collect()
 }
 
 /// Generated requests and races, with users and without faults.
@@ -143,7 +143,7 @@ fn refusal_at_isolated_leader(script: &mut Script) {
 fn lock_repeated_elsewhere(script: &mut Script) {
     script.plan.settings.auth = Auth::Off;
     script.plan.settings.peer_latency = FAR;
-    script.habits(Style::Go, 3);
+    script.client_settings(Style::Go, 3);
     script.clients(0, 16, Workload::OwnLock);
 }
 
@@ -186,7 +186,7 @@ fn unseen_password_change(script: &mut Script) {
 
 /// Stalled connections prolong a stop, while other clients renew their leases at that member.
 fn slow_stop(script: &mut Script) {
-    script.habits(Style::Go, 1);
+    script.client_settings(Style::Go, 1);
     script.clients(0, 4, Workload::Watch);
     script.fault(2, Fault::StallConnections, 12);
     script.clients(5, 6, Workload::Lease);
@@ -197,7 +197,7 @@ fn slow_stop(script: &mut Script) {
 fn renewals_during_stop(script: &mut Script) {
     script.plan.settings.auth = Auth::Off;
     script.plan.settings.peer_latency = FAR;
-    script.habits(Style::Plain, 1);
+    script.client_settings(Style::Plain, 1);
     script.lead(OTHER);
     script.clients(10, 16, Workload::Lease);
     script.fault(11, Fault::Stop, 2);
@@ -214,7 +214,7 @@ fn logins_during_isolation(script: &mut Script) {
 fn distant_sessions(script: &mut Script) {
     script.plan.settings.set_gate(Gate::RedirectClients, false);
     script.plan.settings.peer_latency = FAR;
-    script.habits(Style::Go, 2);
+    script.client_settings(Style::Go, 2);
     script.lead(VICTIM + 1);
     // A client that waits for a lock makes no other calls, which would change the order of its endpoints.
     script.clients(10, 24, Workload::Lock);
@@ -225,7 +225,7 @@ fn distant_sessions(script: &mut Script) {
 fn isolated_watches(script: &mut Script) {
     script.plan.settings.auth = Auth::Off;
     script.plan.settings.set_gate(Gate::RedirectClients, true);
-    script.habits(Style::Go, 3);
+    script.client_settings(Style::Go, 3);
     script.clients(0, 1, Workload::Pulse);
     script.clients(0, 12, Workload::Watch);
     script.fault(3, Fault::Isolate, 20);
@@ -235,7 +235,7 @@ fn isolated_watches(script: &mut Script) {
 fn json_during_exile(script: &mut Script) {
     script.plan.settings.auth = Auth::Off;
     script.plan.settings.set_gate(Gate::HideUnjoinedMember, false);
-    script.habits(Style::Json, 1);
+    script.client_settings(Style::Json, 1);
     script.fault(3, Fault::Exile, 15);
     script.clients(4, 3, Workload::Keys);
 }
@@ -280,8 +280,8 @@ impl Script {
         self.add(at, Kind::FaultAt(fault, VICTIM, Duration::from_secs(time)));
     }
 
-    fn habits(&mut self, style: Style, endpoints: usize) {
-        self.plan.settings.habits = Some(ClientHabits { style, endpoints });
+    fn client_settings(&mut self, style: Style, endpoints: usize) {
+        self.plan.settings.client_settings = Some(ClientSettings { style, endpoints });
     }
 
     /// Makes `machine` the leader. The checks count this as a fault until the tenth second.
@@ -310,7 +310,8 @@ impl Script {
 
 /// Returns the plan of a scenario. It has three members with authentication, unless the scenario changes that.
 pub(super) fn plan(name: &str, seed: u64) -> Plan {
-    let (.., write) = SCENARIOS.iter().find(|it| it.0 == name).expect("a known scenario");
+    let (.., write) =
+        SCENARIOS.iter().find(|scenario| scenario.0 == name).expect("a known scenario");
     let mut settings = Plan::new(seed).settings;
     settings.size = 3;
     settings.auth = Auth::On;

@@ -18,7 +18,7 @@ use crate::cluster::with_clock;
 use crate::exemptions::Exemption;
 
 /// How long each final condition may take. It exceeds the longest fault plus the longest TTL.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn run(Plan { settings, actions }: Plan) -> Outcome {
     blocking::simulate(settings.pool_delay);
@@ -26,7 +26,7 @@ pub(super) fn run(Plan { settings, actions }: Plan) -> Outcome {
         let world = World::new(settings);
         world.count("seeds", 1);
         for number in 0..world.machines.len() {
-            spawn_local(server::live(Rc::clone(&world), number));
+            spawn_local(server::run_forever(Rc::clone(&world), number));
         }
         if world.has_model() {
             serve_clients(&world, &actions).await;
@@ -42,12 +42,14 @@ pub(super) fn run(Plan { settings, actions }: Plan) -> Outcome {
 async fn serve_clients(world: &Rc<World>, actions: &[Action]) {
     let mut rng = Rng::new(!world.settings.seed);
     until(|| unpublished(world), "a new cluster does not start").await;
-    let proxy = Task::spawn(proxy::live(Rc::clone(world)));
+    let proxy = Task::spawn(proxy::run_forever(Rc::clone(world)));
     workloads::admin::add_users(world, &mut rng).await;
     play(world, actions).await;
     until(|| live_leases(world), "a lease does not expire").await;
     // The proxy may keep only its connections.
-    let busy = || busy_resources(world).into_iter().filter(|it| !it.starts_with("connections"));
+    let busy = || {
+        busy_resources(world).into_iter().filter(|resource| !resource.starts_with("connections"))
+    };
     until(|| busy().collect(), "a budget or queue does not drain").await;
     drop(proxy);
     until(|| busy_resources(world), "a connection stays open").await;
@@ -93,19 +95,19 @@ async fn play(world: &Rc<World>, actions: &[Action]) {
     until(running, "a call does not end").await;
 }
 
-/// Waits until `obstacles` returns an empty list.
-async fn until(obstacles: impl Fn() -> Vec<String>, failure: &str) {
-    let deadline = Instant::now() + PATIENCE;
-    while !obstacles().is_empty() {
-        assert!(Instant::now() < deadline, "{failure}: {:?}", obstacles());
+/// Waits until `pending` returns an empty list.
+async fn until(pending: impl Fn() -> Vec<String>, failure: &str) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while !pending().is_empty() {
+        assert!(Instant::now() < deadline, "{failure}: {:?}", pending());
         sleep(Duration::from_millis(200)).await;
     }
 }
 
 fn unpublished(world: &World) -> Vec<String> {
     let machines = world.machines.iter();
-    let waiting =
-        machines.filter(|it| it.api().is_none_or(|api| !api.member.lifecycle.is_published()));
+    let waiting = machines
+        .filter(|machine| machine.api().is_none_or(|api| !api.member.lifecycle.is_published()));
     waiting.map(|machine| format!("m{}", machine.number)).collect()
 }
 

@@ -35,13 +35,13 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet, spawn_local};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::client::Place;
-use super::machine::{Machine, Standing};
+use super::client::ServerInstance;
+use super::machine::{Machine, Membership};
 use super::network::{Listener, Peer, Streams};
 use super::plan::Fault;
 use super::startup::Process;
 use super::world::World;
-use crate::host::{Failed, Member, THREADS};
+use crate::host::{BoxError, Member, THREADS};
 use crate::pipe::Port;
 
 /// The longest time between two turns of a member's threads.
@@ -56,13 +56,13 @@ const RELEASE: Duration = Duration::from_secs(15);
 const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
 
 /// Runs the processes of a machine, one after the other.
-pub(super) async fn live(world: Rc<World>, number: usize) {
+pub(super) async fn run_forever(world: Rc<World>, number: usize) {
     let machine = &world.machines[number];
     let port = Rc::clone(&machine.port);
     world.wires.client_ports.borrow_mut().insert(machine.client_url.clone(), port);
     loop {
         while Instant::now() < machine.down_until.get()
-            || machine.standing.get() == Standing::Removed
+            || machine.membership.get() == Membership::Removed
         {
             sleep_until(machine.down_until.get().max(Instant::now() + STEP)).await;
         }
@@ -93,18 +93,22 @@ pub(super) async fn live(world: Rc<World>, number: usize) {
 
 fn check_exit(world: &World, machine: &Machine, exit: Exit<Run>) {
     let number = machine.number;
-    let standing = machine.standing.get();
+    let membership = machine.membership.get();
     // The operator may already have switched the machine off.
     let is_operated = !world.has_model();
     let reason = match exit {
         Exit::Stopped => return,
         Exit::NotStarted(_) if *machine.stop.borrow() => return,
         Exit::NotStarted(error) => {
-            assert_ne!(standing, Standing::Member, "a member does not start: m{number}: {error}");
+            assert_ne!(
+                membership,
+                Membership::Member,
+                "a member does not start: m{number}: {error}"
+            );
             error.to_string()
         }
         Exit::Removed => {
-            let is_expected = is_operated || standing == Standing::Leaving;
+            let is_expected = is_operated || membership == Membership::Leaving;
             assert!(is_expected, "a member believes that it was removed: m{number}");
             "it was removed".to_owned()
         }
@@ -115,7 +119,7 @@ fn check_exit(world: &World, machine: &Machine, exit: Exit<Run>) {
         }
     };
     world.log(format_args!("m{number} gives up: {reason:.150}"));
-    if standing == Standing::Operated {
+    if membership == Membership::Operated {
         machine.down_until.set(Instant::now() + REFUSAL_PAUSE);
     }
 }
@@ -233,7 +237,7 @@ impl Host for Server {
         let Run { frontend, state, member, .. } = run;
         if mode == StopMode::Abort {
             let failure = state.lifecycle.failure();
-            assert!(!self.world.has_model(), "a member gives up: {failure:?}");
+            assert!(!self.world.has_model(), "a member aborts: {failure:?}");
             drop(member);
         } else if let Some(member) = member {
             let stopped = member.stop();
@@ -343,9 +347,13 @@ impl Server {
         self.network.borrow().local.spawn_local(async move {
             sleep(RELEASE).await;
             let faults = world.liveness.since(began);
-            let is_delayed =
-                faults.iter().any(|it| matches!(it.fault, Fault::StallConnections | Fault::Freeze));
-            assert!(is_delayed || replaced.strong_count() == 0, "a replaced run stays: m{number}");
+            let is_delayed = faults.iter().any(|disturbance| {
+                matches!(disturbance.fault, Fault::StallConnections | Fault::Freeze)
+            });
+            assert!(
+                is_delayed || replaced.strong_count() == 0,
+                "the replaced member state is not dropped: m{number}"
+            );
         });
     }
 
@@ -410,16 +418,16 @@ impl Server {
         let others = || self.world.machines.iter().filter(|other| other.number != self.number);
         let is_alone = || others().all(|other| !other.is_running.get());
         // A follower needs up to two election timeouts to notice that its leader is gone.
-        let patience = 3 * self.world.settings.config.election_timeout;
-        self.fail_after(patience, "a stop waits for members that have exited", is_alone).await;
+        let limit = 3 * self.world.settings.config.election_timeout;
+        self.fail_after(limit, "a stop waits for members that have exited", is_alone).await;
     }
 
-    /// Fails once `is_wrong` has been true for `patience`. The time in which the machine is frozen does not count.
-    async fn fail_after(&self, patience: Duration, failure: &str, is_wrong: impl Fn() -> bool) {
+    /// Fails once `is_violated` has been true for `limit`. The time in which the machine is frozen does not count.
+    async fn fail_after(&self, limit: Duration, failure: &str, is_violated: impl Fn() -> bool) {
         let mut time = Duration::ZERO;
-        while time < patience {
+        while time < limit {
             sleep(STEP).await;
-            time = if is_wrong() { time + STEP } else { Duration::ZERO };
+            time = if is_violated() { time + STEP } else { Duration::ZERO };
         }
         panic!("{failure}: m{}", self.number);
     }
@@ -461,7 +469,7 @@ impl Server {
                 wake_at = due.map_or(next_step, |due| due.min(next_step));
             }
             turns = if wake_at <= now { turns + 1 } else { 0 };
-            assert!(turns < TURNS_MAX, "a member never sleeps: m{}", self.number);
+            assert!(turns < TURNS_MAX, "a member is in a busy loop: m{}", self.number);
             if wake_at > now && timer.deadline() != wake_at {
                 timer.as_mut().reset(wake_at);
             }
@@ -503,7 +511,7 @@ impl Server {
     }
 
     /// Gives each thread a turn if it is due. Returns when the next turn is due.
-    fn run_threads(&self, run: &mut Run) -> Result<Option<Instant>, Failed> {
+    fn run_threads(&self, run: &mut Run) -> Result<Option<Instant>, BoxError> {
         let Some(member) = &mut run.member else { return Ok(None) };
         let now = Instant::now();
         let mut next = member.catch_up_once(&self.world.settings.catch_up)?.then_some(now);
@@ -520,11 +528,11 @@ impl Server {
             if due == now {
                 *waits_since = None;
                 let result = member.run_once(thread);
-                let place = Place::of(&self.world, self.number);
+                let instance = ServerInstance::of(&self.world, self.number);
                 let journal = member.take_journal();
                 let members = || member.state.cluster.read().members.values().cloned().collect();
                 if self.world.has_model() {
-                    self.world.history().record(place, journal, members);
+                    self.world.history().record(instance, journal, members);
                 }
                 result?;
             }

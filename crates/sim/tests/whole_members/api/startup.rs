@@ -46,8 +46,8 @@ impl StandbyHost for Process {
         &self.client
     }
 
-    fn listen(&self, pages: Arc<StandbyEndpoints>) -> Result<(), StartError> {
-        self.wires.listen(self.url(), Listener::Standby(pages));
+    fn listen(&self, endpoints: Arc<StandbyEndpoints>) -> Result<(), StartError> {
+        self.wires.listen(self.url(), Listener::Standby(endpoints));
         Ok(())
     }
 
@@ -63,7 +63,7 @@ impl StandbyHost for Process {
     }
 
     async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        std::thread::spawn(work).join().expect("no panic")
+        std::thread::spawn(work).join().expect("the thread does not panic")
     }
 }
 
@@ -87,7 +87,7 @@ impl Process {
     ) -> Result<(Member, Streams), StartError> {
         let Self { disk, client, .. } = self;
         let had_log = etched_wal::exists(disk, &config.paths().wal)?;
-        let begins = if had_log || joined.is_some() {
+        let initial_cluster = if had_log || joined.is_some() {
             joined.or_else(|| InitialCluster::for_restart(config))
         } else if config.initial_cluster_state == ClusterState::New {
             running_cluster::refuse_running_cluster(config, client).await?;
@@ -98,7 +98,7 @@ impl Process {
         let (storage, _) = open_storage(config, disk, &self.open_store(), received)?;
         let unix_time = Duration::from_hours(1) + clock::since(self.wires.began);
         let streams = Streams::default();
-        let process = bootstrap::Environment {
+        let environment = bootstrap::Environment {
             links: NetworkSetup::Other(Box::new(streams.clone())),
             unix_time,
             seed: Some(self.seed),
@@ -109,8 +109,8 @@ impl Process {
         let tokens = TokenProvider::new(&config.auth).expect("simple tokens");
         let parts = bootstrap::boot(
             config.clone(),
-            begins.as_ref(),
-            process,
+            initial_cluster.as_ref(),
+            environment,
             disk.clone(),
             storage,
             tokens,

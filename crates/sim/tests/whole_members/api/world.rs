@@ -13,7 +13,7 @@ use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::Instant;
 
 use super::Outcome;
-use super::client::Place;
+use super::client::ServerInstance;
 use super::history::History;
 use super::liveness::Liveness;
 use super::machine::Machine;
@@ -24,7 +24,7 @@ use crate::pipe::Port;
 use crate::sum::Sum;
 
 /// Members reject changes of the membership until they have been connected for five seconds, and need one to start.
-const YOUTH: Duration = Duration::from_secs(6);
+const STARTUP_PERIOD: Duration = Duration::from_secs(6);
 /// A member that keeps up applies an entry within this time after the first member.
 const LAG_MAX: Duration = Duration::from_millis(500);
 
@@ -84,12 +84,13 @@ impl World {
     }
 
     pub(super) fn is_new_at(&self, time: Instant) -> bool {
-        time < self.began + YOUTH
+        time < self.began + STARTUP_PERIOD
     }
 
     /// Whether all members say that they serve, follow one leader, and have caught up.
     pub(super) fn is_serving(&self) -> bool {
-        let leader = self.machines.iter().find(|it| it.is_leader()).and_then(Machine::api);
+        let leader =
+            self.machines.iter().find(|machine| machine.is_leader()).and_then(Machine::api);
         let Some(leader) = leader.map(|api| api.member.member_id) else { return false };
         let index = self.history().index_at(Instant::now() - LAG_MAX);
         self.machines.iter().map(Machine::api).all(|api| {
@@ -101,26 +102,29 @@ impl World {
         })
     }
 
-    /// The last entry that the member at `place` had applied before `time`. The proxy may have used any member.
-    pub(super) fn known_at(&self, place: Place, time: Instant) -> u64 {
+    /// The last entry that the member at `instance` had applied before `time`. The proxy may have used any member.
+    pub(super) fn known_at(&self, instance: ServerInstance, time: Instant) -> u64 {
         let history = self.history();
-        if place.machine != PROXY {
-            return history.known_at(place, time);
+        if instance.machine != PROXY {
+            return history.known_at(instance, time);
         }
-        let places = (0..self.machines.len()).map(|machine| Place::of(self, machine));
-        places.map(|place| history.known_at(place, time)).min().expect("a machine")
+        let instances = (0..self.machines.len()).map(|machine| ServerInstance::of(self, machine));
+        instances
+            .map(|instance| history.known_at(instance, time))
+            .min()
+            .expect("the cluster has a machine")
     }
 
-    /// Whether the member at `place` may have enabled authentication since `time`.
-    pub(super) fn enables_auth_since(&self, place: Place, time: Instant) -> bool {
-        let known = self.known_at(place, time);
+    /// Whether the member at `instance` may have enabled authentication since `time`.
+    pub(super) fn enables_auth_since(&self, instance: ServerInstance, time: Instant) -> bool {
+        let known = self.known_at(instance, time);
         let model = &self.history().model;
         model.current().users.is_enabled && !model.states_since(known)[0].users.is_enabled
     }
 
     /// How often the member of each machine has exited or has installed a snapshot.
     pub(super) fn restarts(&self) -> Vec<u64> {
-        self.machines.iter().map(|it| it.exits.get() + it.snapshots.get()).collect()
+        self.machines.iter().map(|machine| machine.exits.get() + machine.snapshots.get()).collect()
     }
 
     /// The client port of a machine or of the proxy.

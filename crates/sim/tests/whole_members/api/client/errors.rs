@@ -20,7 +20,7 @@ use super::super::plan::Fault;
 use super::super::workloads::members::INVALID_URLS;
 use super::grpc::ABORTED;
 use super::rpc::{self, Rpc};
-use super::{Client, Place, Token, is};
+use super::{Client, ServerInstance, Token, is};
 use crate::exemptions::Exemption;
 
 const CANCELED: &str = "context canceled";
@@ -47,7 +47,7 @@ const OUTAGES: [Error; 8] = [
 pub(super) struct Attempt<'a> {
     pub(super) rpc: &'a Rpc,
     pub(super) request: Bytes,
-    pub(super) place: Place,
+    pub(super) instance: ServerInstance,
     pub(super) began: Instant,
     pub(super) token: Option<&'a Token>,
     /// The deadline that the client has sent.
@@ -66,7 +66,7 @@ impl Attempt<'_> {
     }
 
     fn decode<M: Message + Default>(&self) -> M {
-        M::decode(self.request.clone()).expect("the request of this method")
+        M::decode(self.request.clone()).expect("the request decodes as the method's input type")
     }
 
     pub(super) fn is(&self, rpc: &Rpc) -> bool {
@@ -81,19 +81,19 @@ struct Evidence<'a> {
     status: &'a Status,
     history: &'a History,
     /// The index that the attempt's member had applied when the attempt began.
-    known: u64,
+    known_index: u64,
 }
 
 impl Client {
     pub(super) fn justify(&self, attempt: &Attempt<'_>, status: &Status) {
-        let known = self.world.known_at(attempt.place, attempt.began);
+        let known_index = self.world.known_at(attempt.instance, attempt.began);
         let history = &*self.world.history();
-        let evidence = Evidence { client: self, attempt, status, history, known };
+        let evidence = Evidence { client: self, attempt, status, history, known_index };
         let cause = evidence.cause().unwrap_or_else(|| {
-            let Attempt { rpc, place, began, .. } = attempt;
+            let Attempt { rpc, instance, began, .. } = attempt;
             let request = format!("{:.2000}", format!("{:?}", attempt.command()));
             panic!(
-                "nothing justifies an error: {} of c{} ({}) at {place:?} after {:?}: {status}: {request}",
+                "unexplained error: {} of c{} ({}) at {instance:?} after {:?}: {status}: {request}",
                 rpc.name,
                 self.number,
                 self.user,
@@ -109,13 +109,14 @@ impl Client {
         let name = attempt.rpc.name;
         let validity = validate(&command, self.world.settings.config.max_txn_ops);
         assert_eq!(validity, Ok(()), "an invalid request succeeds: {command:?}");
-        let known = self.world.known_at(attempt.place, attempt.began);
+        let known_index = self.world.known_at(attempt.instance, attempt.began);
         let history = self.world.history();
         let model = &history.model;
         let latest = history.index_at(attempt.began);
         if command.is_read() {
             let is_current = matches!(command, Command::Keys(_)) && !command.is_serializable();
-            let mut states = model.states_since(if is_current { latest } else { known }).iter();
+            let mut states =
+                model.states_since(if is_current { latest } else { known_index }).iter();
             let is_permitted = states
                 .any(|state| model.authorize(state, self.caller(attempt, state), &command).is_ok());
             return assert!(is_permitted, "a read succeeds without permission: {command:?}");
@@ -123,11 +124,11 @@ impl Client {
         let is_applied = model.entries_after(latest).iter().any(|entry| {
             match (&command, &entry.command) {
                 // See decision 0044.
-                (Command::Compact(asked), Command::Compact(lower)) if lower < asked => {
-                    history.has_recreated_key(*asked)
+                (Command::Compact(requested), Command::Compact(lower)) if lower < requested => {
+                    history.has_recreated_key(*requested)
                 }
                 (Command::Grant { id: 0, .. }, Command::Grant { .. }) => entry.result.is_ok(),
-                (asked, logged) => asked == logged && entry.result.is_ok(),
+                (requested, logged) => requested == logged && entry.result.is_ok(),
             }
         });
         assert!(is_applied, "a write succeeds without an entry: {name}: {command:?}");
@@ -161,13 +162,13 @@ impl Evidence<'_> {
         is(self.status, error)
     }
 
-    fn says(&self, text: &str) -> bool {
+    fn message_starts_with(&self, text: &str) -> bool {
         self.status.message().starts_with(text)
     }
 
     /// The states that the attempt's member may have had.
     fn states(&self) -> &[State] {
-        self.history.model.states_since(self.known)
+        self.history.model.states_since(self.known_index)
     }
 
     /// A member checks rights against its own state. Only a serializable read may see stale keys and leases.
@@ -179,7 +180,8 @@ impl Evidence<'_> {
         }
         let model = &self.history.model;
         let is_local = command.is_serializable() || matches!(command, Command::Login(_));
-        let first = if is_local { self.known } else { self.history.index_at(self.attempt.began) };
+        let first =
+            if is_local { self.known_index } else { self.history.index_at(self.attempt.began) };
         let is_denied = |state| {
             let caller = self.client.caller(self.attempt, state);
             model.authorize(state, caller, &command).is_err_and(|error| self.is(error))
@@ -199,7 +201,9 @@ impl Evidence<'_> {
             let result = self.history.model.authorize_earlier_keys(earlier, state, caller, command);
             result.is_err_and(|error| self.is(error))
         };
-        (0..states.len()).any(|at| states[at..].iter().any(|state| is_denied(&states[at], state)))
+        (0..states.len()).any(|position| {
+            states[position..].iter().any(|state| is_denied(&states[position], state))
+        })
     }
 
     /// A RangeStream reads all its parts at the revision of the first one.
@@ -208,11 +212,12 @@ impl Evidence<'_> {
         if !self.attempt.is(&rpc::RANGE_STREAM) {
             return false;
         }
-        let asked = self.attempt.decode::<pb::RangeRequest>().revision;
-        let oldest = if asked > 0 { asked } else { model.states_since(first)[0].revision };
+        let requested = self.attempt.decode::<pb::RangeRequest>().revision;
+        let oldest = if requested > 0 { requested } else { model.states_since(first)[0].revision };
         // The simulation has no spill files. Short of memory, a member reads the rest of a message again, and cannot
         // send a status if a compaction prevents that.
-        let is_aborted = self.says(ABORTED) && self.client.world.settings.budgets.limit.is_some();
+        let is_aborted =
+            self.message_starts_with(ABORTED) && self.client.world.settings.budgets.limit.is_some();
         oldest < model.current().compacted
             && (self.is(Error::Compacted) || Exemption::AbortedRangeStream.covers(is_aborted))
     }
@@ -229,20 +234,24 @@ impl Evidence<'_> {
         } else if self.is(Error::InvalidAuthToken) {
             // The proxy may have used any member, and a follower forwards the token of a promotion.
             let is_forwarded = self.client.is_proxied() || self.attempt.is(&rpc::PROMOTE_MEMBER);
-            let machine = (!is_forwarded).then_some(self.attempt.place.machine);
+            let machine = (!is_forwarded).then_some(self.attempt.instance.machine);
             self.attempt.token.is_some_and(|token| self.is_lost(token, machine))
-        } else if self.says(OLDER_PERMISSION) {
+        } else if self.message_starts_with(OLDER_PERMISSION) {
             let Some(Command::Users(UserCommand::GrantPermission { role, permission })) =
                 self.attempt.command()
             else {
                 return false;
             };
             last.has_overlap(&role, &permission.key)
-        } else if self.says(WATCH_LOST) && self.client.user == GUEST && !is_enabled_now {
+        } else if self.message_starts_with(WATCH_LOST)
+            && self.client.user == GUEST
+            && !is_enabled_now
+        {
             first.revision < last.revision || self.history.rights.denied_since.is_some()
         } else {
-            let lasting = [rpc::WATCH, rpc::OBSERVE, rpc::KEEP_ALIVE, rpc::LOCK, rpc::CAMPAIGN];
-            lasting.iter().any(|rpc| self.attempt.is(rpc))
+            let long_lived_rpcs =
+                [rpc::WATCH, rpc::OBSERVE, rpc::KEEP_ALIVE, rpc::LOCK, rpc::CAMPAIGN];
+            long_lived_rpcs.iter().any(|rpc| self.attempt.is(rpc))
                 && self.status.code() == Code::Unavailable
                 && Exemption::StreamEndedByEnablingAuth.covers(is_enabled_now)
         }
@@ -257,13 +266,13 @@ impl Evidence<'_> {
         };
         let entries = self.history.model.entries_after(token.login_index);
         let restarts = self.client.world.restarts();
-        machine.map_or(token.restarts != restarts, |at| token.restarts[at] < restarts[at])
+        machine.map_or(token.restarts != restarts, |index| token.restarts[index] < restarts[index])
             || entries.iter().any(|entry| entry.result.is_ok() && ends_token(&entry.command))
     }
 
     /// Whether the member may not have applied the login when the attempt began. It rejects the token if it cannot catch up.
     fn is_token_ahead(&self) -> bool {
-        self.attempt.token.is_some_and(|token| self.known < token.issue_index)
+        self.attempt.token.is_some_and(|token| self.known_index < token.issue_index)
     }
 
     /// The errors of locks and elections.
@@ -273,7 +282,8 @@ impl Evidence<'_> {
         if self.attempt.is(&rpc::PROCLAIM) {
             let leader = self.attempt.decode::<ProclaimRequest>().leader.expect("a leader");
             let kv = model.versions.get(&leader.key, model.current().revision);
-            return self.says(NOT_ELECTED) && kv.is_none_or(|kv| kv.create_revision != leader.rev);
+            return self.message_starts_with(NOT_ELECTED)
+                && kv.is_none_or(|kv| kv.create_revision != leader.rev);
         }
         let is_lock = self.attempt.is(&rpc::LOCK);
         if !is_lock && !self.attempt.is(&rpc::CAMPAIGN) {
@@ -285,7 +295,8 @@ impl Evidence<'_> {
         let has_key = |state: &State| model.versions.get(&key, state.revision).is_some();
         let is_deleted = states.windows(2).any(|pair| has_key(&pair[0]) && !has_key(&pair[1]));
         self.is(Error::LeaseNotFound) && !model.current().leases.contains(&lease)
-            || self.says(if is_lock { SESSION_EXPIRED } else { NOT_ELECTED }) && is_deleted
+            || self.message_starts_with(if is_lock { SESSION_EXPIRED } else { NOT_ELECTED })
+                && is_deleted
     }
 
     fn follows_from_members(&self) -> bool {
@@ -300,17 +311,23 @@ impl Evidence<'_> {
         } else {
             (None, Vec::new())
         };
-        let is_absent = |it: &Member| world.machines.iter().all(|m| it.peer_urls != [&*m.peer_url]);
-        let own = world.machines.get(attempt.place.machine);
-        let serves = |it: &Member| own.map_or(!is_absent(it), |m| it.peer_urls == [&*m.peer_url]);
+        let is_absent = |member: &Member| {
+            world.machines.iter().all(|machine| member.peer_urls != [&*machine.peer_url])
+        };
+        let local_machine = world.machines.get(attempt.instance.machine);
+        let serves = |member: &Member| {
+            local_machine
+                .map_or(!is_absent(member), |machine| member.peer_urls == [&*machine.peer_url])
+        };
         let explains = |members: &[Member]| {
-            let named = members.iter().find(|member| Some(member.id) == id);
+            let target = members.iter().find(|member| Some(member.id) == id);
             let mut learners = members.iter().filter(|member| member.is_learner);
             let is_taken = |url| members.iter().any(|member| member.peer_urls.contains(url));
             let lacks_member = attempt.rpc.changes_members() && members.iter().any(is_absent);
-            self.is(Error::MemberNotFound) && id.is_some() && named.is_none()
-                || self.is(Error::MemberNotLearner) && named.is_some_and(|it| !it.is_learner)
-                || self.is(Error::LearnerNotReady) && named.is_some_and(|it| it.is_learner)
+            self.is(Error::MemberNotFound) && id.is_some() && target.is_none()
+                || self.is(Error::MemberNotLearner)
+                    && target.is_some_and(|member| !member.is_learner)
+                || self.is(Error::LearnerNotReady) && target.is_some_and(|member| member.is_learner)
                 // An ID depends on the URLs and on the second of the addition.
                 || (self.is(Error::PeerUrlExists) || self.is(Error::MemberExists) && id.is_none())
                     && urls.iter().any(is_taken)
@@ -319,10 +336,12 @@ impl Evidence<'_> {
                 || self.is(Error::TooManyLearners)
                     && learners.nth(world.settings.config.max_learners - 1).is_some()
         };
-        let was_added = || self.history.members_since(0).flatten().any(|it| it.peer_urls == urls);
-        self.history.members_since(self.known).any(explains)
+        let was_added =
+            || self.history.members_since(0).flatten().any(|member| member.peer_urls == urls);
+        self.history.members_since(self.known_index).any(explains)
             || self.is(Error::MemberNotFound) && attempt.is(&rpc::ADD_MEMBER) && was_added()
-            || self.is(Error::MemberBadUrls) && urls.iter().any(|it| INVALID_URLS.contains(&&**it))
+            || self.is(Error::MemberBadUrls)
+                && urls.iter().any(|url| INVALID_URLS.contains(&&**url))
             || self.is(Error::NoInflightDowngrade) && attempt.is(&rpc::DOWNGRADE)
             || self.is(Error::Unhealthy)
                 && attempt.rpc.changes_members()
@@ -332,15 +351,16 @@ impl Evidence<'_> {
     /// The errors that a client brings about with its deadline, a half-closed connection or slow reading.
     fn follows_from_client(&self) -> bool {
         let Self { attempt, client, .. } = self;
-        if self.says(CANCELED) && client.half_closes {
+        if self.message_starts_with(CANCELED) && client.half_closes {
             return Exemption::HalfClosedWriteCanceled.covers(self.is_token_ahead())
                 || Exemption::HalfClosedUnlockCanceled.covers(self.has_missed_own_key());
         }
         // The client and the proxy each round the deadline down to milliseconds.
-        let is_due = |at: Instant| (at - Instant::now()).as_millis() <= 2;
+        let is_expired = |at: Instant| (at - Instant::now()).as_millis() <= 2;
         let is_short_of_memory = client.world.settings.budgets.limit.is_some();
-        self.status.code() == Code::DeadlineExceeded && attempt.deadline.is_some_and(is_due)
-            || Exemption::SlowResponseCanceled.covers(self.says(SLOW_CLIENT) && is_short_of_memory)
+        self.status.code() == Code::DeadlineExceeded && attempt.deadline.is_some_and(is_expired)
+            || Exemption::SlowResponseCanceled
+                .covers(self.message_starts_with(SLOW_CLIENT) && is_short_of_memory)
     }
 
     /// Whether an Unlock has proposed to delete an older generation of its key, because its member was behind.
@@ -359,23 +379,24 @@ impl Evidence<'_> {
         let transfers =
             [Error::NotLeader, Error::BadLeaderTransferee, Error::TimeoutLeaderTransfer];
         // A fault at another member justifies no outage once the failover is over.
-        let is_spared = liveness.spares(attempt.place.machine, attempt.began);
+        let is_unaffected = liveness.spares(attempt.instance.machine, attempt.began);
         let is_unavailable = is_outage(self.status)
             || self.is(Error::InvalidAuthToken) && self.is_token_ahead()
-            || self.says(CANCELED) && client.half_closes;
-        let is_outage = is_unavailable && !is_spared
-            || self.says(ALL_STALE) && client.is_proxied()
+            || self.message_starts_with(CANCELED) && client.half_closes;
+        let is_outage = is_unavailable && !is_unaffected
+            || self.message_starts_with(ALL_STALE) && client.is_proxied()
             || attempt.is(&rpc::MOVE_LEADER) && transfers.into_iter().any(|error| self.is(error))
             || attempt.rpc.changes_members() && self.is(Error::NotEnoughStarted);
         let faults = liveness.since(attempt.began);
         // A member must have been connected for some time before it counts as healthy.
         if self.is(Error::Unhealthy) {
             return attempt.rpc.changes_members()
-                && faults.iter().any(|it| it.fault != Fault::KillProxy);
+                && faults.iter().any(|disturbance| disturbance.fault != Fault::KillProxy);
         }
         // A leader that has restarted has forgotten the token that a follower forwards.
         let leader = client.world.machines.iter().position(Machine::is_leader);
-        let is_token_lost = leader.is_some_and(|at| at != attempt.place.machine)
+        let is_token_lost = leader
+            .is_some_and(|leader_index| leader_index != attempt.instance.machine)
             && attempt.token.is_some_and(|token| self.is_lost(token, leader));
         let is_promotion = attempt.is(&rpc::PROMOTE_MEMBER) && self.is(Error::Timeout);
         let is_disturbed = is_outage && !client.is_undisturbed_since(attempt.began);

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use super::super::world::World;
-use super::{Place, Token};
+use super::{ServerInstance, Token};
 use crate::pipe::{Link, Route, Socket};
 
 /// The error message for a call that the server did not start processing. gRPC retries such a call.
@@ -31,7 +31,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 pub(super) struct Ready {
     sender: SendRequest<Bytes>,
     pub(super) link: Link,
-    pub(super) place: Place,
+    pub(super) instance: ServerInstance,
 }
 
 #[derive(Default)]
@@ -52,9 +52,9 @@ impl Channel {
         changed: &Notify,
     ) {
         loop {
-            let place = Place::of(world, machine);
+            let instance = ServerInstance::of(world, machine);
             match world.port(machine).connect(route) {
-                Some(socket) => _ = self.serve(socket, place, window, changed).await,
+                Some(socket) => _ = self.serve(socket, instance, window, changed).await,
                 None => sleep(RECONNECT_DELAY).await,
             }
             self.ready.take();
@@ -65,7 +65,7 @@ impl Channel {
     async fn serve(
         &self,
         socket: Socket,
-        place: Place,
+        instance: ServerInstance,
         window: u32,
         changed: &Notify,
     ) -> Result<(), h2::Error> {
@@ -78,7 +78,7 @@ impl Channel {
         let connection = spawn_local(connection);
         // Like grpc-go, use a connection only after the server has answered.
         pings.ping(Ping::opaque()).await?;
-        self.ready.replace(Some(Ready { sender, link, place }));
+        self.ready.replace(Some(Ready { sender, link, instance }));
         changed.notify_waiters();
         tokio::select! {
             _ = connection => {}
@@ -89,7 +89,7 @@ impl Channel {
 
     /// Begins a call. Returns None if there is no connection, or if it has received GOAWAY.
     pub(super) fn open(&self, method: &str, headers: HeaderMap) -> Option<Stream> {
-        let Ready { mut sender, place, .. } = self.ready.borrow().clone()?;
+        let Ready { mut sender, instance, .. } = self.ready.borrow().clone()?;
         let request = Request::post(format!("http://localhost/{method}")).body(());
         let mut request = request.expect("a valid request");
         *request.headers_mut() = headers;
@@ -99,7 +99,7 @@ impl Channel {
             return None;
         };
         Some(Stream {
-            place,
+            instance,
             token: None,
             requests,
             response,
@@ -112,7 +112,7 @@ impl Channel {
 
 /// A call in progress. Dropping it cancels the call.
 pub(crate) struct Stream {
-    pub(crate) place: Place,
+    pub(crate) instance: ServerInstance,
     /// The token with which a workload has opened the stream.
     pub(super) token: Option<Rc<Token>>,
     requests: SendStream<Bytes>,
@@ -142,7 +142,8 @@ impl Stream {
         let body = match &mut self.body {
             Some(body) => body,
             None => {
-                let (head, body) = (&mut self.response).await.map_err(before_head)?.into_parts();
+                let (head, body) =
+                    (&mut self.response).await.map_err(status_before_headers)?.into_parts();
                 if let Some(status) = Status::from_header_map(&head.headers) {
                     return end(status);
                 }
@@ -155,19 +156,22 @@ impl Stream {
                 let message = self.received.split_to(5 + length).freeze().slice(5..);
                 return Ok(Some(M::decode(message).expect("a well-formed response")));
             }
-            let Some(data) = body.data().await.transpose().map_err(broken)? else { break };
+            let Some(data) = body.data().await.transpose().map_err(transport_status)? else {
+                break;
+            };
             let _ = body.flow_control().release_capacity(data.len());
             self.received.extend_from_slice(&data);
             self.received_at = Instant::now();
         }
-        let trailers = body.trailers().await.map_err(broken)?.expect("a response has trailers");
+        let trailers =
+            body.trailers().await.map_err(transport_status)?.expect("a response has trailers");
         let status = Status::from_header_map(&trailers).expect("trailers have a status");
         assert!(status.code() != Code::Ok || self.received.is_empty(), "a message is truncated");
         end(status)
     }
 
     /// The only message of a response.
-    pub(super) async fn only<M: Message + Default>(mut self) -> Result<M, Status> {
+    pub(super) async fn single_response<M: Message + Default>(mut self) -> Result<M, Status> {
         let message = self.next().await?.expect("a successful call has a response");
         assert!(self.next::<M>().await?.is_none(), "a call has two responses");
         Ok(message)
@@ -178,15 +182,15 @@ fn end<M>(status: Status) -> Result<Option<M>, Status> {
     if status.code() == Code::Ok { Ok(None) } else { Err(status) }
 }
 
-fn before_head(error: h2::Error) -> Status {
+fn status_before_headers(error: h2::Error) -> Status {
     match error.reason() {
         Some(Reason::REFUSED_STREAM) => Status::unavailable(REFUSED),
         _ if error.is_go_away() && error.is_remote() => Status::unavailable(REFUSED),
-        _ => broken(error),
+        _ => transport_status(error),
     }
 }
 
-fn broken(error: h2::Error) -> Status {
+fn transport_status(error: h2::Error) -> Status {
     match error.reason() {
         None | Some(Reason::NO_ERROR | Reason::CANCEL) => {
             Status::unavailable(format!("{TRANSPORT}{error}"))
@@ -208,8 +212,8 @@ impl Balancer {
     pub(super) async fn open(&self, method: &str, headers: &HeaderMap) -> Stream {
         loop {
             for _ in &self.channels {
-                let at = self.next.replace(self.next.get() + 1) % self.channels.len();
-                if let Some(stream) = self.channels[at].open(method, headers.clone()) {
+                let index = self.next.replace(self.next.get() + 1) % self.channels.len();
+                if let Some(stream) = self.channels[index].open(method, headers.clone()) {
                     return stream;
                 }
             }

@@ -25,7 +25,7 @@ pub(super) async fn call<M: Message + Default>(
     let mut body = Vec::new();
     let mut encoder = Encoder::new(method.input, Escape::Plain);
     encoder.push(&message.encode_to_vec(), &mut body).expect("a valid message");
-    encoder.finish(&mut body).expect("a whole message");
+    encoder.finish(&mut body).expect("the message is complete");
     let mut request = Request::post(format!("/v3/{}", rpc.route));
     if let Some(token) = token {
         request = request.header(AUTHORIZATION, token);

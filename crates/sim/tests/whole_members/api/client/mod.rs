@@ -45,7 +45,7 @@ pub(super) const APP: &str = "app";
 pub(super) const PASSWORD: &str = "password";
 
 /// A healthy cluster answers within this time.
-const PROMPT: Duration = Duration::from_secs(5);
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(5);
 /// The counter that rises when a change to users or roles begins, and again when it ends.
 const USER_CHANGES: &str = "starts and ends of user changes";
 const ATTEMPTS_MAX: usize = 100;
@@ -62,22 +62,25 @@ pub(super) enum Style {
 
 /// Identifies one server process on one machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
+pub(super) struct ServerInstance {
     pub(super) machine: usize,
     pub(super) process: u64,
 }
 
-impl Place {
+impl ServerInstance {
     pub(super) fn of(world: &World, machine: usize) -> Self {
-        Self { machine, process: world.machines.get(machine).map_or(0, |it| it.exits.get()) }
+        Self {
+            machine,
+            process: world.machines.get(machine).map_or(0, |machine| machine.exits.get()),
+        }
     }
 }
 
 /// What the attempts of one call have done so far.
 #[derive(Default)]
-struct Trail {
+struct CallTrace {
     /// Where each attempt went, including those to log in.
-    places: Vec<Place>,
+    instances: Vec<ServerInstance>,
     /// If the client leaves before this time, the member must drop the last attempt.
     held_until: Option<Instant>,
     /// Whether the attempts require a leader, even if the client's other calls do not.
@@ -95,14 +98,14 @@ struct Token {
     issue_index: u64,
     /// The value of [`World::restarts`] when the login began.
     restarts: Vec<u64>,
-    accepted_by: RefCell<BTreeSet<Place>>,
+    accepted_by: RefCell<BTreeSet<ServerInstance>>,
 }
 
 /// The result of a call, with details of its attempts.
 pub(super) struct Reply<M> {
     pub(super) result: Result<M, Status>,
     /// Where each attempt went.
-    pub(super) places: Vec<Place>,
+    pub(super) instances: Vec<ServerInstance>,
 }
 
 pub(super) struct Client {
@@ -116,7 +119,7 @@ pub(super) struct Client {
     token: RefCell<Option<Rc<Token>>>,
     deadline: Option<Duration>,
     /// The percentage of calls that the client cancels after a few milliseconds.
-    impatience: u64,
+    early_cancel_percent: u64,
     requires_leader: bool,
     half_closes: bool,
     rng: RefCell<Rng>,
@@ -143,13 +146,16 @@ impl Client {
 
     fn with_style(world: &Rc<World>, user: &'static str, style: Style, rng: &mut Rng) -> Rc<Self> {
         let size = world.machines.len();
-        if let Some((habits, first)) = world.settings.habits.zip(world.settings.victim) {
-            let endpoints = (first..first + habits.endpoints).map(|number| number % size).collect();
-            let client = Self::new(world, user, habits.style, endpoints, rng);
+        if let Some((client_settings, first)) =
+            world.settings.client_settings.zip(world.settings.victim)
+        {
+            let endpoints =
+                (first..first + client_settings.endpoints).map(|number| number % size).collect();
+            let client = Self::new(world, user, client_settings.style, endpoints, rng);
             return Rc::new(Self { deadline: None, ..client });
         }
-        let any = rng.below(size);
-        let first = world.settings.victim.filter(|_| rng.chance(40)).unwrap_or(any);
+        let random_machine = rng.below(size);
+        let first = world.settings.victim.filter(|_| rng.chance(40)).unwrap_or(random_machine);
         let count = rng.pick(&[1, 2, size, size]).min(size);
         let share = world.settings.proxy.map_or(0, |proxy| proxy.share);
         let endpoints = match style != Style::Json && rng.chance(share) {
@@ -157,8 +163,8 @@ impl Client {
             false => (first..first + count).map(|number| number % size).collect(),
         };
         Rc::new(Self {
-            deadline: rng.pick(&[None, Some(Duration::from_millis(700)), Some(PROMPT)]),
-            impatience: rng.pick(&[0, 0, 5, 25]),
+            deadline: rng.pick(&[None, Some(Duration::from_millis(700)), Some(RESPONSE_TIME_MAX)]),
+            early_cancel_percent: rng.pick(&[0, 0, 5, 25]),
             requires_leader: rng.chance(30),
             half_closes: style == Style::Json && rng.chance(30),
             ..Self::new(world, user, style, endpoints, rng)
@@ -198,8 +204,8 @@ impl Client {
             route,
             balancer,
             token: RefCell::default(),
-            deadline: Some(2 * PROMPT),
-            impatience: 0,
+            deadline: Some(2 * RESPONSE_TIME_MAX),
+            early_cancel_percent: 0,
             requires_leader: false,
             half_closes: false,
             rng: RefCell::new(Rng::new(rng.next_u64())),
@@ -207,8 +213,8 @@ impl Client {
         }
     }
 
-    pub(super) fn log(&self, what: std::fmt::Arguments<'_>) {
-        self.world.log(format_args!("c{} {what}", self.number));
+    pub(super) fn log(&self, message: std::fmt::Arguments<'_>) {
+        self.world.log(format_args!("c{} {message}", self.number));
     }
 
     /// Stops reading and writing without closing the connections, as if the client's machine had lost its power.
@@ -225,7 +231,7 @@ impl Client {
     pub(super) fn transit(&self) -> Duration {
         let proxy = self.world.settings.proxy.filter(|_| self.is_proxied());
         self.route.latency
-            + proxy.map_or(Duration::ZERO, |it| it.latency)
+            + proxy.map_or(Duration::ZERO, |proxy| proxy.latency)
             + Duration::from_millis(2)
     }
 
@@ -242,7 +248,7 @@ impl Client {
         let limit = {
             let rng = &mut *self.rng.borrow_mut();
             let short = below(rng, Duration::from_millis(30));
-            if rng.chance(self.impatience) { Some(short) } else { self.deadline }
+            if rng.chance(self.early_cancel_percent) { Some(short) } else { self.deadline }
         };
         self.call_within(rpc, request, limit).await.result
     }
@@ -268,32 +274,36 @@ impl Client {
     ) -> Reply<M> {
         let began = Instant::now();
         let deadline = limit.map(|limit| began + limit);
-        let announced = deadline.filter(|_| self.rng.borrow_mut().chance(60));
+        let sent_deadline = deadline.filter(|_| self.rng.borrow_mut().chance(60));
         let changes_before = self.world.count(USER_CHANGES, 0);
         let changes_users = usize::from(rpc.changes_users());
         self.world.count(USER_CHANGES, changes_users);
-        let mut trail = Trail::default();
-        let attempts = self.repeat(rpc, request, announced, &mut trail);
+        let mut trace = CallTrace::default();
+        let attempts = self.repeat(rpc, request, sent_deadline, &mut trace);
         let result = tokio::select! {
             biased;
             result = attempts => Some(result),
             () = sleep_until(deadline.unwrap_or(began)), if deadline.is_some() => None,
             () = cancel => None,
         };
-        let Trail { places, held_until, .. } = trail;
+        let CallTrace { instances, held_until, .. } = trace;
         let is_dropped = self.has_left_in_time(began, held_until);
         let reason = if is_dropped { DEPARTED } else { "the client gave up" };
         let result = result.unwrap_or_else(|| Err(Status::deadline_exceeded(reason)));
-        let machines: Vec<usize> = places.iter().map(|place| place.machine).collect();
-        let end = result.as_ref().err().map_or("ok", Status::message);
-        self.log(format_args!("{} at {machines:?} after {:?}: {end}", rpc.name, began.elapsed()));
+        let machines: Vec<usize> = instances.iter().map(|instance| instance.machine).collect();
+        let outcome = result.as_ref().err().map_or("ok", Status::message);
+        self.log(format_args!(
+            "{} at {machines:?} after {:?}: {outcome}",
+            rpc.name,
+            began.elapsed()
+        ));
         self.world.count("failed calls", usize::from(result.is_err()));
         let changes = self.world.count(USER_CHANGES, changes_users) - changes_before;
         let has_deadline = rpc.is_prompt && self.world.has_model();
-        if has_deadline && self.must_be_served(rpc, began, &places, result.as_ref().err()) {
+        if has_deadline && self.must_be_served(rpc, began, &instances, result.as_ref().err()) {
             self.check_prompt(rpc, began, changes, limit, result.as_ref().err());
         }
-        Reply { result, places }
+        Reply { result, instances }
     }
 
     async fn repeat<M: Message + Default>(
@@ -301,12 +311,12 @@ impl Client {
         rpc: &Rpc,
         request: &impl Message,
         deadline: Option<Instant>,
-        trail: &mut Trail,
+        trace: &mut CallTrace,
     ) -> Result<M, Status> {
         let mut was_refused = false;
         loop {
-            let status = match self.attempt(rpc, request, deadline, trail).await {
-                Err(status) if trail.places.len() < ATTEMPTS_MAX => status,
+            let status = match self.attempt(rpc, request, deadline, trace).await {
+                Err(status) if trace.instances.len() < ATTEMPTS_MAX => status,
                 result => return result,
             };
             if status.message() == REFUSED && !std::mem::replace(&mut was_refused, true) {
@@ -316,7 +326,7 @@ impl Client {
             let is_safe = rpc.is_repeatable || is(&status, Error::Redirect);
             if needs_login(&status) {
                 // If the login fails, the call has still had no effect.
-                Box::pin(self.log_in(trail)).await?;
+                Box::pin(self.log_in(trace)).await?;
             } else if !(self.style == Style::Go && status.code() == Code::Unavailable && is_safe) {
                 return Err(status);
             }
@@ -329,7 +339,7 @@ impl Client {
         rpc: &Rpc,
         request: &impl Message,
         deadline: Option<Instant>,
-        trail: &mut Trail,
+        trace: &mut CallTrace,
     ) -> Result<M, Status> {
         let began = Instant::now();
         // Only Go's client sends its previous token with a login.
@@ -337,40 +347,41 @@ impl Client {
         let token = self.token.borrow().clone().filter(|_| !is_login || self.style == Style::Go);
         let text = token.as_ref().map(|token| token.text.as_str());
         // A member that has not applied AuthEnable yet accepts any token.
-        let checking = self
+        let auth_enabled = self
             .world
             .machines
             .iter()
-            .map(|it| it.api().is_some_and(|api| api.member.auth.is_enabled()));
-        let checking: Vec<bool> = checking.collect();
-        let checks_tokens = |place: Place| checking.get(place.machine) == Some(&true);
+            .map(|machine| machine.api().is_some_and(|api| api.member.auth.is_enabled()));
+        let auth_enabled: Vec<bool> = auth_enabled.collect();
+        let checks_tokens =
+            |instance: ServerInstance| auth_enabled.get(instance.machine) == Some(&true);
         let is_invalid = self.is_invalid(rpc, token.as_deref());
         self.world.count("calls", 1);
         let result = if self.style == Style::Json {
             self.world.count("JSON calls", 1);
-            let (place, socket) = self.connect_for_json().await;
-            trail.places.push(place);
-            trail.held_until = self.holds_write_until(place, text);
+            let (instance, socket) = self.connect_for_json().await;
+            trace.instances.push(instance);
+            trace.held_until = self.holds_write_until(instance, text);
             json::call(socket, rpc, request, text, self.half_closes && rpc.is_prompt).await
         } else {
             let mut headers = self.headers(text, deadline);
-            if trail.requires_leader {
+            if trace.requires_leader {
                 headers.insert("hasleader", HeaderValue::from_static("true"));
             }
             let mut stream = self.balancer.open(rpc.name, &headers).await;
-            trail.places.push(stream.place);
-            self.count_call_after_snapshot(stream.place);
+            trace.instances.push(stream.instance);
+            self.count_call_after_snapshot(stream.instance);
             stream.send(request, true);
             stream.only().await
         };
-        trail.held_until = None;
+        trace.held_until = None;
         if !self.world.has_model() {
             return result;
         }
-        let place = *trail.places.last().expect("it was just added");
-        self.world.count("proxied calls", usize::from(place.machine == PROXY));
+        let instance = *trace.instances.last().expect("the attempt recorded its member");
+        self.world.count("proxied calls", usize::from(instance.machine == PROXY));
         let request = request.encode_to_vec().into();
-        let attempt = Attempt { rpc, request, place, began, token: token.as_deref(), deadline };
+        let attempt = Attempt { rpc, request, instance, began, token: token.as_deref(), deadline };
         match &result {
             Ok(_) => self.check_success(&attempt),
             Err(status) => self.check_failure(&attempt, status),
@@ -380,16 +391,16 @@ impl Client {
         let name = rpc.name;
         match (&result, token) {
             (Ok(_), _) if is_invalid && needs_token => {
-                let is_excused = Exemption::StaleRights.covers(!self.must_know_rights(rpc, began));
-                assert!(is_excused, "a call succeeds without a valid token: {name}");
+                let is_exempt = Exemption::StaleRights.covers(!self.must_know_rights(rpc, began));
+                assert!(is_exempt, "a call succeeds without a valid token: {name}");
             }
-            (Ok(_), Some(token)) if !is_login && checks_tokens(place) => {
-                _ = token.accepted_by.borrow_mut().insert(place)
+            (Ok(_), Some(token)) if !is_login && checks_tokens(instance) => {
+                _ = token.accepted_by.borrow_mut().insert(instance)
             }
             (Err(status), Some(token)) if is(status, Error::InvalidAuthToken) => {
-                let was_known =
-                    [ROOT, APP].contains(&self.user) && token.accepted_by.borrow().contains(&place);
-                assert!(!was_known, "a member has forgotten a token: m{}", place.machine);
+                let was_known = [ROOT, APP].contains(&self.user)
+                    && token.accepted_by.borrow().contains(&instance);
+                assert!(!was_known, "a member has forgotten a token: m{}", instance.machine);
             }
             _ => {}
         }
@@ -406,12 +417,12 @@ impl Client {
             && token.is_none_or(|token| token.password_changes < history.password_changes)
     }
 
-    async fn connect_for_json(&self) -> (Place, crate::pipe::Socket) {
+    async fn connect_for_json(&self) -> (ServerInstance, crate::pipe::Socket) {
         loop {
             let turn = self.balancer.next.replace(self.balancer.next.get() + 1);
             let machine = &self.world.machines[self.endpoints[turn % self.endpoints.len()]];
             if let Some(socket) = machine.port.connect(self.route) {
-                return (Place::of(&self.world, machine.number), socket);
+                return (ServerInstance::of(&self.world, machine.number), socket);
             }
             sleep(4 * BACKOFF).await;
         }
@@ -431,17 +442,18 @@ impl Client {
         let mut headers = HeaderMap::new();
         for (name, value) in fields {
             if let Some(value) = value {
-                headers.insert(name, HeaderValue::from_str(value).expect("plain text"));
+                headers
+                    .insert(name, HeaderValue::from_str(value).expect("the header value is valid"));
             }
         }
         headers
     }
 
-    async fn log_in(&self, trail: &mut Trail) -> Result<(), Status> {
+    async fn log_in(&self, trace: &mut CallTrace) -> Result<(), Status> {
         let request = pb::AuthenticateRequest { name: self.user.into(), password: PASSWORD.into() };
         let login_index = self.world.history().index;
         let restarts = self.world.restarts();
-        match self.repeat(&rpc::AUTHENTICATE, &request, None, trail).await {
+        match self.repeat(&rpc::AUTHENTICATE, &request, None, trace).await {
             Ok(pb::AuthenticateResponse { token: text, .. }) => {
                 let password_changes = self.world.history().password_changes;
                 let token = Token {
@@ -476,7 +488,7 @@ impl Client {
     pub(super) async fn try_open(&self, rpc: &Rpc) -> Option<Stream> {
         if self.world.settings.auth != Auth::Off {
             let requires_leader = rpc.name == rpc::KEEP_ALIVE.name;
-            self.log_in(&mut Trail { requires_leader, ..Trail::default() }).await.ok()?;
+            self.log_in(&mut CallTrace { requires_leader, ..CallTrace::default() }).await.ok()?;
         }
         Some(self.reopen(rpc).await)
     }
@@ -487,9 +499,9 @@ impl Client {
         let headers = self.headers(token.as_ref().map(|token| token.text.as_str()), None);
         let mut stream = self.balancer.open(rpc.name, &headers).await;
         stream.token = token;
-        self.count_call_after_snapshot(stream.place);
+        self.count_call_after_snapshot(stream.instance);
         self.world.count("calls", 1);
-        self.log(format_args!("opens {} at {}", rpc.name, stream.place.machine));
+        self.log(format_args!("opens {} at {}", rpc.name, stream.instance.machine));
         stream
     }
 
@@ -504,7 +516,8 @@ impl Client {
     ) {
         let request = request.encode_to_vec().into();
         let token = stream.token.as_deref();
-        let attempt = Attempt { rpc, request, place: stream.place, began, token, deadline: None };
+        let attempt =
+            Attempt { rpc, request, instance: stream.instance, began, token, deadline: None };
         match error {
             None => self.check_success(&attempt),
             Some(status) => self.check_failure(&attempt, status),

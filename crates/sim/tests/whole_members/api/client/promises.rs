@@ -12,18 +12,18 @@ use tonic::{Code, Status};
 
 use super::super::history::GUEST;
 use super::super::liveness::{Disturbance, STEERING};
-use super::super::machine::Standing;
+use super::super::machine::Membership;
 use super::super::plan::{Auth, Fault};
 use super::errors::{Attempt, is_outage};
 use super::grpc::TRANSPORT;
 use super::rpc::{self, Rpc};
-use super::{Client, PROMPT, Place, Style, is};
+use super::{Client, RESPONSE_TIME_MAX, ServerInstance, Style, is};
 use crate::exemptions::Exemption;
 
 /// The message of a JSON call whose client has left before its member could propose it.
 pub(super) const DEPARTED: &str = "the client left while its call was held";
 /// A member learns within this time that a client has closed its connection.
-const NOTICE: Duration = Duration::from_millis(100);
+const DETECTION_DELAY: Duration = Duration::from_millis(100);
 
 impl Client {
     /// Whether no fault can affect a call that has begun at `time`. The proxy learns of a recovery only with its probes.
@@ -32,30 +32,31 @@ impl Client {
         liveness.is_healthy_since(time) || !self.is_proxied() && liveness.has_recovered_before(time)
     }
 
-    /// Whether a call that has gone to `places` had to succeed promptly.
+    /// Whether a call that has gone to `instances` had to succeed promptly.
     pub(super) fn must_be_served(
         &self,
         rpc: &Rpc,
         began: Instant,
-        places: &[Place],
+        instances: &[ServerInstance],
         error: Option<&Status>,
     ) -> bool {
         let liveness = &self.world.liveness;
         if self.is_undisturbed_since(began) {
             return true;
         }
-        let is_spared =
-            !places.is_empty() && places.iter().all(|place| liveness.spares(place.machine, began));
+        let is_unaffected = !instances.is_empty()
+            && instances.iter().all(|instance| liveness.spares(instance.machine, began));
         let lacks_leader = error.is_some_and(|error| is(error, Error::NoLeader));
         let is_steered = !(rpc.is_local || lacks_leader && self.requires_leader)
             && self.is_steered_since(began, true);
         if is_steered {
             self.count_steered_call(began);
         }
-        let is_owed = is_spared || is_steered || self.needs_no_catch_up(rpc, began, places);
-        self.world.count("calls owed during a fault", usize::from(is_owed));
-        self.world.count("calls without a deadline", usize::from(!is_owed));
-        is_owed
+        let must_succeed =
+            is_unaffected || is_steered || self.needs_no_catch_up(rpc, began, instances);
+        self.world.count("calls owed during a fault", usize::from(must_succeed));
+        self.world.count("calls without a deadline", usize::from(!must_succeed));
+        must_succeed
     }
 
     /// Whether something has kept this client away from the only faulty member since `time`. `is_redirectable` says whether
@@ -65,7 +66,8 @@ impl Client {
         let Some(fault) = world.liveness.lasting(time, STEERING) else { return false };
         // A member cannot notice that its disk hangs until it has an entry to write or to apply.
         let index_at = |time| world.history().index_at(time);
-        let is_unnoticed = fault.is_of_disk() && index_at(time - STEERING) == index_at(fault.began);
+        let is_unnoticed =
+            fault.is_disk_fault() && index_at(time - STEERING) == index_at(fault.began);
         if is_unnoticed || world.liveness.has_split_vote_since(time) {
             return false;
         }
@@ -86,24 +88,26 @@ impl Client {
     }
 
     /// A follower that applies nothing still serves some calls, if it knows the token and the caller's rights are the same.
-    fn needs_no_catch_up(&self, rpc: &Rpc, began: Instant, places: &[Place]) -> bool {
+    fn needs_no_catch_up(&self, rpc: &Rpc, began: Instant, instances: &[ServerInstance]) -> bool {
         let world = &self.world;
         let issued_at = self.token.borrow().as_ref().map(|token| token.issued_at);
-        let lags = |it: Disturbance| {
-            matches!(it.fault, Fault::HangApply | Fault::HangLog)
-                && !it.hits_leader
-                && issued_at.is_some_and(|at| at + NOTICE < it.began)
+        let lags = |disturbance: Disturbance| {
+            matches!(disturbance.fault, Fault::HangApply | Fault::HangLog)
+                && !disturbance.hits_leader
+                && issued_at.is_some_and(|at| at + DETECTION_DELAY < disturbance.began)
         };
         (rpc.is_local || rpc.name == rpc::TIME_TO_LIVE.name)
             && self.user != GUEST
-            && places.len() == 1
+            && instances.len() == 1
             && !self.is_proxied()
             && world.liveness.sole(began).is_some_and(lags)
     }
 
     /// Whether the member had to check a call against the current users. A local call need not without a quorum.
     pub(super) fn must_know_rights(&self, rpc: &Rpc, began: Instant) -> bool {
-        let keeps_leader = |it: &Disturbance| it.fault == Fault::HangApply && !it.hits_leader;
+        let keeps_leader = |disturbance: &Disturbance| {
+            disturbance.fault == Fault::HangApply && !disturbance.hits_leader
+        };
         let liveness = &self.world.liveness;
         !rpc.is_local
             || liveness.is_healthy_since(began)
@@ -122,9 +126,9 @@ impl Client {
     ) {
         let name = rpc.name;
         let repetitions = self.world.settings.peer_latency * 6 * user_changes as u32;
-        let is_in_time = began.elapsed() < PROMPT
-            || Exemption::RepeatedLogins.covers(began.elapsed() < PROMPT + repetitions);
-        assert!(is_in_time, "a working quorum does not answer: {name}");
+        let is_in_time = began.elapsed() < RESPONSE_TIME_MAX
+            || Exemption::RepeatedLogins.covers(began.elapsed() < RESPONSE_TIME_MAX + repetitions);
+        assert!(is_in_time, "a call is too slow despite a healthy quorum: {name}");
         // Each attempt has justified its own error. Here, no fault excuses one.
         let Some(error) = error else { return };
         let is_late = limit.is_some_and(|limit| began.elapsed() >= limit / 2);
@@ -132,17 +136,19 @@ impl Client {
             Code::DeadlineExceeded => !is_late,
             _ => is_outage(error),
         };
-        assert!(!is_outage, "a working quorum fails a call: {name}: {error}");
+        assert!(!is_outage, "a call fails despite a healthy quorum: {name}: {error}");
     }
 
     /// Checks the error of an attempt or a stream.
     pub(super) fn check_failure(&self, attempt: &Attempt<'_>, status: &Status) {
         self.justify(attempt, status);
-        let Attempt { rpc, place, began, .. } = *attempt;
+        let Attempt { rpc, instance, began, .. } = *attempt;
         let name = rpc.name;
         let world = &self.world;
-        let Some(machine) =
-            world.machines.get(place.machine).filter(|it| it.exits.get() == place.process)
+        let Some(machine) = world
+            .machines
+            .get(instance.machine)
+            .filter(|machine| machine.exits.get() == instance.process)
         else {
             return;
         };
@@ -150,7 +156,7 @@ impl Client {
         let is_discarded = self.half_closes && machine.opened_at.get() >= Some(began);
         assert!(
             is_discarded
-                || !(rpc.survives_snapshot && self.is_ended_by_snapshot(rpc, place, status)),
+                || !(rpc.survives_snapshot && self.is_ended_by_snapshot(rpc, instance, status)),
             "a snapshot ends a call: {name}: {status}"
         );
         if is(status, Error::NoLeader) {
@@ -160,7 +166,7 @@ impl Client {
                 !is_unjoined,
                 "a member that has not joined says that there is no leader: {name}"
             );
-            let restarted = machine.snapshot_at.get().filter(|at| at.elapsed() < PROMPT);
+            let restarted = machine.snapshot_at.get().filter(|at| at.elapsed() < RESPONSE_TIME_MAX);
             let has_leader = restarted.is_some_and(|at| {
                 at <= began
                     && world.liveness.is_repaired_since(at)
@@ -175,43 +181,54 @@ impl Client {
     }
 
     /// Whether a call has failed because its member has just received a snapshot, and for no other reason.
-    pub(crate) fn is_ended_by_snapshot(&self, rpc: &Rpc, place: Place, status: &Status) -> bool {
+    pub(crate) fn is_ended_by_snapshot(
+        &self,
+        rpc: &Rpc,
+        instance: ServerInstance,
+        status: &Status,
+    ) -> bool {
         let world = &self.world;
-        let Some(machine) = world.machines.get(place.machine) else { return false };
-        let is_recent = |at: &Instant| at.elapsed() < PROMPT;
+        let Some(machine) = world.machines.get(instance.machine) else { return false };
+        let is_recent = |at: &Instant| at.elapsed() < RESPONSE_TIME_MAX;
         let Some(received_at) = machine.snapshot_received_at.get().filter(is_recent) else {
             return false;
         };
         let is_interrupted = is(status, Error::Stopped) || status.message().starts_with(TRANSPORT);
-        let is_same_process = machine.exits.get() == place.process
+        let is_same_process = machine.exits.get() == instance.process
             && machine.is_running.get()
             && !*machine.stop.borrow()
-            && machine.standing.get() == Standing::Member;
-        let closes_connections = |it: &Disturbance| {
-            matches!(it.fault, Fault::ResetConnections | Fault::StallConnections | Fault::Freeze)
+            && machine.membership.get() == Membership::Member;
+        let closes_connections = |disturbance: &Disturbance| {
+            matches!(
+                disturbance.fault,
+                Fault::ResetConnections | Fault::StallConnections | Fault::Freeze
+            )
         };
         // A watch ends if authentication was enabled, or if its user has another password.
-        let may_need_login = world.enables_auth_since(place, received_at) || self.user == GUEST;
+        let may_need_login = world.enables_auth_since(instance, received_at) || self.user == GUEST;
         is_interrupted
             && is_same_process
             && !world.liveness.since(received_at).iter().any(closes_connections)
             && (rpc.is_prompt || !may_need_login)
     }
 
-    /// Checks the error of a keep-alive stream that was last answered at `answered`. A client with a password cannot
-    /// open another stream at an isolated member, so this one must tell its sessions that there is no leader.
+    /// Checks the error of a keep-alive stream that last responded at `last_response_at`. A client with a password
+    /// cannot open another stream at an isolated member, so this one must tell its sessions that there is no leader.
     pub(crate) fn check_learns_of_no_leader(
         &self,
-        place: Place,
-        answered: Instant,
+        instance: ServerInstance,
+        last_response_at: Instant,
         status: &Status,
     ) {
         let fault = self.world.liveness.lasting(Instant::now(), Duration::ZERO);
-        let is_isolated = fault.is_some_and(|it| {
-            it.fault == Fault::Isolate && it.machine == Some(place.machine) && answered < it.began
+        let is_isolated = fault.is_some_and(|disturbance| {
+            disturbance.fault == Fault::Isolate
+                && disturbance.machine == Some(instance.machine)
+                && last_response_at < disturbance.began
         });
-        let is_deposed = fault.is_some_and(|it| {
-            it.hits_leader && it.began.elapsed() < 2 * self.world.settings.config.election_timeout
+        let is_deposed = fault.is_some_and(|disturbance| {
+            disturbance.hits_leader
+                && disturbance.began.elapsed() < 2 * self.world.settings.config.election_timeout
         });
         if is_isolated && is_deposed && is(status, Error::UserEmpty) {
             self.world.count("renewals refused in isolation", 1);
@@ -225,19 +242,25 @@ impl Client {
         }
     }
 
-    /// If a fault keeps the member at `place` from proposing a JSON write now, returns until when.
-    pub(super) fn holds_write_until(&self, place: Place, token: Option<&str>) -> Option<Instant> {
+    /// If a fault keeps the member at `instance` from proposing a JSON write now, returns until when.
+    pub(super) fn holds_write_until(
+        &self,
+        instance: ServerInstance,
+        token: Option<&str>,
+    ) -> Option<Instant> {
         let world = &self.world;
         let fault = world.liveness.lasting(Instant::now(), Duration::ZERO)?;
-        let api =
-            world.machines[place.machine].api().filter(|_| fault.machine == Some(place.machine))?;
-        let token = token.map(|token| HeaderValue::from_str(token).expect("plain text"));
+        let api = world.machines[instance.machine]
+            .api()
+            .filter(|_| fault.machine == Some(instance.machine))?;
+        let token =
+            token.map(|token| HeaderValue::from_str(token).expect("the header value is valid"));
         let is_token_ahead =
             || api.member.authorizer.is_token_ahead(&Credentials::new(token.as_ref(), None, true));
         let is_held = match fault.fault {
             Fault::Freeze => fault.until - fault.began >= world.settings.config.election_timeout,
             Fault::Isolate | Fault::Exile => {
-                fault.began.elapsed() > NOTICE
+                fault.began.elapsed() > DETECTION_DELAY
                     && (api.member.raft.leader().is_none() || is_token_ahead())
             }
             Fault::HangApply => is_token_ahead(),
@@ -248,7 +271,7 @@ impl Client {
 
     /// Whether the member must drop a write whose client leaves now. A stall could hide that from the member.
     pub(super) fn has_left_in_time(&self, began: Instant, held_until: Option<Instant>) -> bool {
-        held_until.is_some_and(|until| Instant::now() + NOTICE < until)
+        held_until.is_some_and(|until| Instant::now() + DETECTION_DELAY < until)
             && self.world.liveness.sole(began).is_some()
             && !self.world.settings.faults.contains(&Fault::StallConnections)
     }

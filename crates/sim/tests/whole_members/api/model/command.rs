@@ -51,10 +51,10 @@ impl Command {
             .or(entry.txn.map(Request::RequestTxn));
         users
             .or(keys.map(Self::Keys))
-            .or(entry.compaction.map(|it| Self::Compact(it.revision)))
-            .or(entry.lease_grant.map(|it| Self::Grant { id: it.id, ttl: it.ttl }))
-            .or(entry.lease_revoke.map(|it| Self::Revoke(it.id)))
-            .or(entry.authenticate.map(|it| Self::Login(it.name)))
+            .or(entry.compaction.map(|request| Self::Compact(request.revision)))
+            .or(entry.lease_grant.map(|request| Self::Grant { id: request.id, ttl: request.ttl }))
+            .or(entry.lease_revoke.map(|request| Self::Revoke(request.id)))
+            .or(entry.authenticate.map(|request| Self::Login(request.name)))
     }
 
     /// Returns the command of a call to `method`, if the model knows it.
@@ -65,24 +65,24 @@ impl Command {
             Some("LeaseKeepAliveRequest") => {
                 return pb::LeaseKeepAliveRequest::decode(request)
                     .ok()
-                    .map(|it| Self::Renew(it.id));
+                    .map(|request| Self::Renew(request.id));
             }
             Some("LeaseTimeToLiveRequest") => {
                 let request = pb::LeaseTimeToLiveRequest::decode(request).ok();
-                return request.map(|it| Self::TimeToLive(it.id));
+                return request.map(|request| Self::TimeToLive(request.id));
             }
             Some("LeaseLeasesRequest") => return Some(Self::ListLeases),
             Some("AuthenticateRequest") => {
                 return pb::AuthenticateRequest::decode(request)
                     .ok()
-                    .map(|it| Self::Login(it.name));
+                    .map(|request| Self::Login(request.name));
             }
             _ => {}
         }
         // The entry of any other call has a field for its request.
         let entry = schema.find("etcdserverpb.InternalRaftRequest").expect("a known message");
         let field =
-            schema.message(entry).fields.iter().find(|it| it.kind == Kind::Message(input))?;
+            schema.message(entry).fields.iter().find(|field| field.kind == Kind::Message(input))?;
         let mut wire = Vec::new();
         prost::encoding::bytes::encode(field.number, &request, &mut wire);
         Self::from_entry(Message::decode(Bytes::from(wire)).expect("a valid request"))
@@ -96,7 +96,9 @@ impl Command {
 
     /// Whether a member may serve the command from its own, possibly stale, state.
     pub(crate) fn is_serializable(&self) -> bool {
-        self.ranges().is_some_and(|all| !all.is_empty() && all.iter().all(|it| it.serializable))
+        self.ranges().is_some_and(|requests| {
+            !requests.is_empty() && requests.iter().all(|range| range.serializable)
+        })
     }
 
     /// The puts of all branches.
@@ -115,35 +117,42 @@ impl Command {
 
     /// Returns the ranges of a command that has no other operations.
     fn ranges(&self) -> Option<Vec<&pb::RangeRequest>> {
-        let all = match self {
+        let requests = match self {
             Self::Keys(Request::RequestTxn(txn)) => operations(txn).collect(),
             Self::Keys(request) => vec![request],
             _ => return None,
         };
-        all.into_iter().map(as_range).collect()
+        requests.into_iter().map(as_range).collect()
     }
 }
 
 impl UserCommand {
     fn from_entry(entry: &pb::InternalRaftRequest) -> Option<Self> {
-        let grant_role =
-            |it: pb::AuthUserGrantRoleRequest| Self::GrantRole { user: it.user, role: it.role };
-        let revoke_role =
-            |it: pb::AuthUserRevokeRoleRequest| Self::RevokeRole { user: it.name, role: it.role };
-        let grant = |it: pb::AuthRoleGrantPermissionRequest| Self::GrantPermission {
-            role: it.name,
-            permission: it.perm.expect("clients give a permission"),
+        let grant_role = |request: pb::AuthUserGrantRoleRequest| Self::GrantRole {
+            user: request.user,
+            role: request.role,
         };
-        let revoke = |it: pb::AuthRoleRevokePermissionRequest| Self::RevokePermission {
-            role: it.role,
-            span: Span { key: it.key, end: it.range_end },
+        let revoke_role = |request: pb::AuthUserRevokeRoleRequest| Self::RevokeRole {
+            user: request.name,
+            role: request.role,
+        };
+        let grant = |request: pb::AuthRoleGrantPermissionRequest| Self::GrantPermission {
+            role: request.name,
+            permission: request.perm.expect("clients give a permission"),
+        };
+        let revoke = |request: pb::AuthRoleRevokePermissionRequest| Self::RevokePermission {
+            role: request.role,
+            span: Span { key: request.key, end: request.range_end },
         };
         None.or(entry.auth_enable.map(|_| Self::Enable))
-            .or(entry.auth_user_add.clone().map(|it| Self::AddUser(it.name)))
-            .or(entry.auth_user_delete.clone().map(|it| Self::DeleteUser(it.name)))
-            .or(entry.auth_user_change_password.clone().map(|it| Self::ChangePassword(it.name)))
-            .or(entry.auth_role_add.clone().map(|it| Self::AddRole(it.name)))
-            .or(entry.auth_role_delete.clone().map(|it| Self::DeleteRole(it.role)))
+            .or(entry.auth_user_add.clone().map(|request| Self::AddUser(request.name)))
+            .or(entry.auth_user_delete.clone().map(|request| Self::DeleteUser(request.name)))
+            .or(entry
+                .auth_user_change_password
+                .clone()
+                .map(|request| Self::ChangePassword(request.name)))
+            .or(entry.auth_role_add.clone().map(|request| Self::AddRole(request.name)))
+            .or(entry.auth_role_delete.clone().map(|request| Self::DeleteRole(request.role)))
             .or(entry.auth_user_grant_role.clone().map(grant_role))
             .or(entry.auth_user_revoke_role.clone().map(revoke_role))
             .or(entry.auth_role_grant_permission.clone().map(grant))

@@ -261,13 +261,13 @@ fn select(range: &pb::RangeRequest, mut kvs: Vec<KeyValue>) -> Vec<KeyValue> {
     let is_within =
         |revision: i64, [min, max]: [i64; 2]| min <= revision && (max == 0 || revision <= max);
     kvs.retain(|kv| is_within(kv.mod_revision, modified) && is_within(kv.create_revision, created));
-    kvs.sort_by(|one, other| {
+    kvs.sort_by(|left, right| {
         let ascending = match range.sort_target() {
-            SortTarget::Key => one.key.cmp(&other.key),
-            SortTarget::Version => one.version.cmp(&other.version),
-            SortTarget::Create => one.create_revision.cmp(&other.create_revision),
-            SortTarget::Mod => one.mod_revision.cmp(&other.mod_revision),
-            SortTarget::Value => one.value.cmp(&other.value),
+            SortTarget::Key => left.key.cmp(&right.key),
+            SortTarget::Version => left.version.cmp(&right.version),
+            SortTarget::Create => left.create_revision.cmp(&right.create_revision),
+            SortTarget::Mod => left.mod_revision.cmp(&right.mod_revision),
+            SortTarget::Value => left.value.cmp(&right.value),
         };
         if range.sort_order() == SortOrder::Descend { ascending.reverse() } else { ascending }
     });

@@ -63,7 +63,8 @@ impl Logged {
     /// If the entry has the form that Unlock proposes for `key`, returns whether its condition held.
     pub(super) fn unlocks(&self, key: &Bytes) -> Option<bool> {
         let Command::Keys(request) = &self.command else { return None };
-        let deletes = |it: &Request| matches!(it, Request::RequestDeleteRange(it) if it.key == key);
+        let deletes =
+            |op: &Request| matches!(op, Request::RequestDeleteRange(delete) if delete.key == key);
         let (Request::RequestTxn(txn), Ok(Some(Response::ResponseTxn(response)))) =
             (request, &self.result)
         else {
@@ -123,12 +124,12 @@ impl Model {
     /// Finds the entry after `index` that has answered a write. Each entry answers only one call.
     pub(super) fn claim(&mut self, index: u64, command: &Command, response: &Response) -> bool {
         let first = self.log.partition_point(|entry| entry.index <= index);
-        let is_own = |entry: &&mut Logged| {
+        let is_match = |entry: &&mut Logged| {
             !entry.is_claimed
                 && entry.command == *command
-                && entry.result.as_ref().is_ok_and(|it| it.as_ref() == Some(response))
+                && entry.result.as_ref().is_ok_and(|logged| logged.as_ref() == Some(response))
         };
-        self.log[first..].iter_mut().find(is_own).map(|entry| entry.is_claimed = true).is_some()
+        self.log[first..].iter_mut().find(is_match).map(|entry| entry.is_claimed = true).is_some()
     }
 
     pub(super) fn current(&self) -> &State {

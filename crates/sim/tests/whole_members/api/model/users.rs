@@ -122,9 +122,11 @@ impl Users {
 
     /// Whether the permissions of a user together cover a span.
     pub(crate) fn permits(&self, user: &str, access: Access, span: &Span) -> bool {
-        let other = if access == Access::Read { Type::Write } else { Type::Read };
+        let excluded = if access == Access::Read { Type::Write } else { Type::Read };
         let roles = self.users.get(user).into_iter().flatten();
-        let granted = roles.flat_map(|role| &self.roles[role]).filter(|(_, it)| **it != other);
+        let granted = roles
+            .flat_map(|role| &self.roles[role])
+            .filter(|(_, permission_type)| **permission_type != excluded);
         let mut granted: Vec<(Bytes, Bytes)> = granted.map(|(span, _)| bounds(span)).collect();
         granted.sort();
         let (first, end) = bounds(span);
@@ -136,7 +138,9 @@ impl Users {
 
     /// Whether a role has permissions for several ranges that begin with `key`.
     pub(crate) fn has_overlap(&self, role: &str, key: &Bytes) -> bool {
-        self.roles.get(role).is_some_and(|all| all.keys().filter(|it| it.key == key).count() > 1)
+        self.roles.get(role).is_some_and(|permissions| {
+            permissions.keys().filter(|span| span.key == key).count() > 1
+        })
     }
 
     fn authorize_keys(
@@ -161,8 +165,11 @@ impl Users {
                 write(Span::new(&delete.key, &delete.range_end), delete.prev_kv)
             }
             Request::RequestTxn(txn) => {
-                txn.compare.iter().try_for_each(|it| read(&it.key, &it.range_end))?;
-                operations(txn).try_for_each(|it| self.authorize_keys(caller, it, keys_of))
+                txn.compare
+                    .iter()
+                    .try_for_each(|compare| read(&compare.key, &compare.range_end))?;
+                operations(txn)
+                    .try_for_each(|operation| self.authorize_keys(caller, operation, keys_of))
             }
         }
     }

@@ -36,7 +36,7 @@ fn check_fields(request: &Request, operations_max: usize) -> Result<(), Error> {
         Request::RequestTxn(txn) => {
             let longest = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
             require(longest <= operations_max, Error::TooManyOps)?;
-            require(txn.compare.iter().all(|it| !it.key.is_empty()), Error::EmptyKey)?;
+            require(txn.compare.iter().all(|compare| !compare.key.is_empty()), Error::EmptyKey)?;
             for operation in txn.success.iter().chain(&txn.failure) {
                 let request = operation.request.as_ref().ok_or(Error::KeyNotFound)?;
                 check_fields(request, operations_max - longest)?;
@@ -79,17 +79,19 @@ impl Writes {
     }
 
     /// Adds two branches of which only one runs.
-    fn add_either(&mut self, one: Self, other: Self) -> Result<(), Error> {
-        for key in one.puts.iter().chain(other.puts.iter().filter(|key| !one.puts.contains(key))) {
+    fn add_either(&mut self, success: Self, failure: Self) -> Result<(), Error> {
+        for key in
+            success.puts.iter().chain(failure.puts.iter().filter(|key| !success.puts.contains(key)))
+        {
             self.add_put(key)?;
         }
-        self.deletions.extend(one.deletions.into_iter().chain(other.deletions));
+        self.deletions.extend(success.deletions.into_iter().chain(failure.deletions));
         Ok(())
     }
 
     fn add_put(&mut self, key: &Bytes) -> Result<(), Error> {
         let is_written =
-            self.puts.contains(key) || self.deletions.iter().any(|it| it.contains(key));
+            self.puts.contains(key) || self.deletions.iter().any(|span| span.contains(key));
         self.puts.push(key.clone());
         require(!is_written, Error::DuplicateKey)
     }
@@ -100,17 +102,18 @@ fn reuses_deleted_key(branch: &[pb::RequestOp], deleted: &mut Vec<Span>) -> bool
     requests(branch).any(|request| match request {
         Request::RequestRange(_) => false,
         Request::RequestPut(put) => {
-            (put.ignore_value || put.ignore_lease) && deleted.iter().any(|it| it.contains(&put.key))
+            (put.ignore_value || put.ignore_lease)
+                && deleted.iter().any(|span| span.contains(&put.key))
         }
         Request::RequestDeleteRange(delete) => {
             deleted.push(Span::new(&delete.key, &delete.range_end));
             false
         }
         Request::RequestTxn(txn) => {
-            let mut otherwise = deleted.clone();
+            let mut deleted_on_failure = deleted.clone();
             let reuses = reuses_deleted_key(&txn.success, deleted)
-                || reuses_deleted_key(&txn.failure, &mut otherwise);
-            deleted.append(&mut otherwise);
+                || reuses_deleted_key(&txn.failure, &mut deleted_on_failure);
+            deleted.append(&mut deleted_on_failure);
             reuses
         }
     })

@@ -30,7 +30,7 @@ const FIXED_PROCEDURES_MAX: usize = 3;
 
 /// What an operator meets between its steps.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Habits {
+pub(super) struct OperatorSettings {
     has_partitions: bool,
 }
 
@@ -54,7 +54,7 @@ impl Setup {
         settings.peer_latency = self.latency;
         settings.config.snapshot_catch_up_entries = self.catch_up_entries;
         settings.set_gate(Gate::AutoJoin, self.auto_join);
-        settings.operator = Some(Habits { has_partitions: self.has_partitions });
+        settings.operator = Some(OperatorSettings { has_partitions: self.has_partitions });
         let mut rng = Rng::new(seed.rotate_left(16));
         let action = |procedure: &Procedure| Action {
             at: Duration::ZERO,
@@ -101,10 +101,10 @@ pub(super) async fn play(world: &Rc<World>, actions: &[Action]) {
     let site = &mut Site::new(world).await;
     for action in actions {
         let Kind::Procedure(procedure) = action.kind else { unreachable!("{action:?}") };
-        site.say(format_args!("{procedure:?}"));
+        site.log(format_args!("{procedure:?}"));
         site.rng = Rng::new(action.seed);
         Box::pin(perform(site, procedure)).await;
-        site.expect_right_data().await;
+        site.check_data().await;
         world.count("procedures", 1);
     }
 }

@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 
 use super::super::client::{is, rpc};
 use super::super::machine::initial;
-use super::restores::{self, configure_new, expect_to_stay_apart};
+use super::restores::{self, configure_new, expect_not_to_join};
 use super::scenarios::{self, Scenario};
 use super::site::{Site, id_at};
 use crate::exemptions::Exemption;
@@ -74,7 +74,7 @@ pub(super) async fn perform(site: &mut Site, procedure: Procedure) {
             restores::older_copy_without_store(site, order[0]).await
         }
         Procedure::ForceNewCluster => {
-            come_to_rest(site, order).await;
+            quiesce(site, order).await;
             force_new_cluster(site, order).await;
         }
         Procedure::RemoveAndAdd => remove_and_add(site, order[0], order[1]).await,
@@ -97,22 +97,22 @@ pub(super) async fn perform(site: &mut Site, procedure: Procedure) {
 }
 
 /// Stops recording writes, and waits until these members have stored a commit index that covers the recorded ones.
-async fn come_to_rest(site: &mut Site, machines: &[usize]) {
+async fn quiesce(site: &mut Site, machines: &[usize]) {
     site.record.borrow_mut().is_suspended = true;
     site.await_writes(machines).await;
 }
 
 /// Continues with the first member alone, and adds the others again.
 ///
-/// Precondition: [`come_to_rest`], because `--force-new-cluster` can lose the last writes.
+/// Precondition: [`quiesce`], because `--force-new-cluster` can lose the last writes.
 async fn force_new_cluster(site: &mut Site, order: &[usize]) {
     site.stop(order).await;
     site.record.borrow_mut().is_suspended = false;
     site.machines[order[0]].config.force_new_cluster = true;
     site.start(order[0]);
     site.allow_partitions();
-    for at in &order[1..] {
-        site.add(*at, order[0]).await;
+    for index in &order[1..] {
+        site.add(*index, order[0]).await;
     }
 }
 
@@ -121,24 +121,24 @@ async fn force_new_cluster(site: &mut Site, order: &[usize]) {
 ///
 /// Precondition: the empty member reaches its peers. It must then stay out of their cluster. It may serve an empty
 /// database only if its flags name no peer.
-pub(super) async fn remove_and_add(site: &mut Site, at: usize, through: usize) {
-    site.remove(at, through).await;
-    site.stop(&[at]).await;
+pub(super) async fn remove_and_add(site: &mut Site, index: usize, via: usize) {
+    site.remove(index, via).await;
+    site.stop(&[index]).await;
     site.require_connected();
-    site.machines[at].disk = SimDisk::new();
-    site.record.borrow_mut().avoided = Some(at);
-    site.start(at);
-    if site.machines[at].config.initial_cluster.len() > 1 {
-        site.expect_no_service(&[at], "serves although it was removed").await;
-    } else if site.serves_soon(at).await {
-        assert_eq!(site.member(at).await.reader.key_count(), 0, "a removed member has data");
+    site.machines[index].disk = SimDisk::new();
+    site.record.borrow_mut().avoided = Some(index);
+    site.start(index);
+    if site.machines[index].config.initial_cluster.len() > 1 {
+        site.expect_no_service(&[index], "serves although it was removed").await;
+    } else if site.serves_soon(index).await {
+        assert_eq!(site.member(index).await.reader.key_count(), 0, "a removed member has data");
         Exemption::WipedMemberServesAlone.count();
     }
-    assert_eq!(id_at(&*site.member(through).await, at), None, "a removed member has returned");
-    site.stop(&[at]).await;
+    assert_eq!(id_at(&*site.member(via).await, index), None, "a removed member has returned");
+    site.stop(&[index]).await;
     site.record.borrow_mut().avoided = None;
     site.allow_partitions();
-    site.add(at, through).await;
+    site.add(index, via).await;
 }
 
 /// Shrinks the cluster to two voters, and removes the leader as if its transfer of leadership had failed. The leader
@@ -147,12 +147,12 @@ pub(super) async fn remove_and_add(site: &mut Site, at: usize, through: usize) {
 /// The peer may learn of it when the leader restarts. Otherwise the quorum is lost, and the remedy is a forced cluster.
 pub(super) async fn remove_leader_of_two(site: &mut Site, order: &[usize]) {
     let (pair, others) = order.split_at(2);
-    for at in others {
-        site.remove(*at, pair[0]).await;
-        site.stop(&[*at]).await;
+    for index in others {
+        site.remove(*index, pair[0]).await;
+        site.stop(&[*index]).await;
     }
     site.require_connected();
-    come_to_rest(site, pair).await;
+    quiesce(site, pair).await;
     let first_leads = site.member(pair[0]).await.raft.is_leader();
     let [leader, survivor] = if first_leads { [pair[0], pair[1]] } else { [pair[1], pair[0]] };
     let member = site.member(leader).await;
@@ -172,8 +172,8 @@ pub(super) async fn remove_leader_of_two(site: &mut Site, order: &[usize]) {
     let order = [&[survivor, leader], others].concat();
     if site.serves_soon(survivor).await {
         site.record.borrow_mut().is_suspended = false;
-        for at in &order[1..] {
-            site.add(*at, survivor).await;
+        for index in &order[1..] {
+            site.add(*index, survivor).await;
         }
     } else {
         Exemption::QuorumLostOnPurpose.count();
@@ -186,17 +186,17 @@ pub(super) async fn remove_leader_of_two(site: &mut Site, order: &[usize]) {
 ///
 /// Precondition without `AutoJoin`: the empty member reaches its peers, which tell it that it has run before.
 async fn wrong_mount(site: &mut Site, order: &[usize]) {
-    let is_alone = |at: &usize| site.machines[*at].config.initial_cluster.len() == 1;
+    let is_alone = |index: &usize| site.machines[*index].config.initial_cluster.len() == 1;
     if !site.has_auto_join() || order.iter().any(is_alone) {
         site.require_connected();
     }
     let volumes: Vec<_> = site.machines.iter().map(|machine| machine.disk.clone()).collect();
     site.has_lost_volume = true;
-    for at in order.iter().copied() {
-        site.stop(&[at]).await;
-        site.machines[at].disk = SimDisk::new();
-        site.start(at);
-        if !site.serves_soon(at).await {
+    for index in order.iter().copied() {
+        site.stop(&[index]).await;
+        site.machines[index].disk = SimDisk::new();
+        site.start(index);
+        if !site.serves_soon(index).await {
             break;
         }
     }
@@ -210,29 +210,29 @@ async fn wrong_mount(site: &mut Site, order: &[usize]) {
 ///
 /// Precondition: its peers reach it. `AutoJoin` must then replace the first member that loses its volume. In all other
 /// cases, the remedy is to remove and add the member.
-pub(super) async fn lose_one_volume(site: &mut Site, at: usize, through: usize) {
+pub(super) async fn lose_one_volume(site: &mut Site, index: usize, via: usize) {
     site.require_connected();
-    site.stop(&[at]).await;
+    site.stop(&[index]).await;
     let auto_join = site.has_auto_join();
-    let machine = &mut site.machines[at];
+    let machine = &mut site.machines[index];
     machine.disk = SimDisk::new();
     if auto_join {
         // These are the flags of a cluster's first member, from before the cluster grew.
-        machine.config.initial_cluster = vec![initial(at)];
+        machine.config.initial_cluster = vec![initial(index)];
         machine.config.initial_cluster_state = ClusterState::New;
     }
-    site.start(at);
-    if site.serves_soon(at).await {
-        assert!(auto_join, "m{at} serves without its data");
+    site.start(index);
+    if site.serves_soon(index).await {
+        assert!(auto_join, "m{index} serves without its data");
     } else {
         if auto_join {
-            assert!(site.has_lost_volume, "m{at} is not replaced");
+            assert!(site.has_lost_volume, "m{index} is not replaced");
             Exemption::ManualReplacement.count();
         }
-        site.stop(&[at]).await;
+        site.stop(&[index]).await;
         site.allow_partitions();
-        site.remove(at, through).await;
-        site.add(at, through).await;
+        site.remove(index, via).await;
+        site.add(index, via).await;
     }
     site.has_lost_volume = true;
 }
@@ -242,10 +242,10 @@ pub(super) async fn lose_one_volume(site: &mut Site, at: usize, through: usize) 
 /// With `AutoJoin`, the empty members must wait. Otherwise they form a new cluster, as etcd members do. The last copy
 /// must survive in both cases, and the remedy is a forced cluster.
 async fn lose_most_volumes(site: &mut Site, order: &[usize]) {
-    come_to_rest(site, order).await;
+    quiesce(site, order).await;
     site.stop(order).await;
     configure_new(site, &site.machines[0].config.initial_cluster_token.clone());
-    order[1..].iter().for_each(|at| site.machines[*at].disk = SimDisk::new());
+    order[1..].iter().for_each(|index| site.machines[*index].disk = SimDisk::new());
     site.start_each(&order[1..]).await;
     if site.has_auto_join() {
         site.record.borrow_mut().is_suspended = false;
@@ -254,28 +254,31 @@ async fn lose_most_volumes(site: &mut Site, order: &[usize]) {
         site.await_writes(&order[1..]).await;
         Exemption::WipedMembersFormCluster.count();
     }
-    expect_to_stay_apart(site, order[0]).await;
+    expect_not_to_join(site, order[0]).await;
     force_new_cluster(site, order).await;
 }
 
 /// Damages the databases. Either one database is left intact, or all of them are damaged and one later recovers, as
 /// after a transient fault. The members must repair themselves.
 async fn damage_stores(site: &mut Site, order: &[usize]) {
-    let passes = site.rng.chance(40);
+    let damages_all = site.rng.chance(40);
     let path = site.machines[0].config.paths().store;
-    let damaged = &order[usize::from(!passes)..];
+    let damaged = &order[usize::from(!damages_all)..];
     site.stop(damaged).await;
-    let sound: Vec<_> =
+    let intact: Vec<_> =
         site.machines.iter().map(|machine| machine.disk.read(&path).expect("a store")).collect();
-    for at in damaged {
-        site.machines[*at].disk.put(&path, &sound[*at][..5000]).expect("a working disk");
+    for index in damaged {
+        site.machines[*index]
+            .disk
+            .put(&path, &intact[*index][..5000])
+            .expect("the disk has no fault");
     }
     site.start_each(damaged).await;
-    if passes {
-        let all_wait = async || order.iter().all(|at| site.is_in_standby(*at));
+    if damages_all {
+        let all_wait = async || order.iter().all(|index| site.is_in_standby(*index));
         site.wait_until("a member does not notice its damage", all_wait).await;
         site.expect_no_service(order, "serves without a database").await;
-        site.machines[order[0]].disk.put(&path, &sound[order[0]]).expect("a working disk");
+        site.machines[order[0]].disk.put(&path, &intact[order[0]]).expect("the disk has no fault");
     }
 }
 
@@ -293,8 +296,8 @@ pub(super) async fn diverge(site: &mut Site, order: &[usize], have_leases_matche
         // After a graceful restart, the peers have no hashes for the index at which the member has stopped.
         site.stop(&order[..1]).await;
         site.await_writes(&order[1..]).await;
-        for at in &order[1..] {
-            site.end(*at, None).await;
+        for index in &order[1..] {
+            site.end(*index, None).await;
         }
         site.start(order[0]);
     }
@@ -335,8 +338,8 @@ async fn upgrade(site: &mut Site, order: &[usize]) {
         machine.disk.remove(Path::new("/data/member/peers")).expect("a member of a cluster");
     }
     site.start_each(order).await;
-    site.expect_right_data().await;
+    site.check_data().await;
     remove_and_add(site, order[0], order[1]).await;
-    site.expect_right_data().await;
+    site.check_data().await;
     restores::restore(site).await;
 }

@@ -50,7 +50,7 @@ pub(super) async fn restore(site: &mut Site) {
         if is_mistake {
             finish_repeated_restore(site, &backup, order).await;
         }
-        site.expect_right_data().await;
+        site.check_data().await;
     }
 }
 
@@ -58,7 +58,13 @@ pub(super) async fn restore(site: &mut Site) {
 ///
 /// The restore may have succeeded, or the old members may have undone it. The remedy is a restore with a new token.
 pub(super) async fn finish_repeated_restore(site: &mut Site, backup: &Backup, order: &[usize]) {
-    let mistake = site.record.borrow().mistakes.last().cloned().expect("it is to be undone");
+    let mistake = site
+        .record
+        .borrow()
+        .mistakes
+        .last()
+        .cloned()
+        .expect("a write was recorded before the restore");
     Exemption::RepeatedRestoreUndone.count_opportunity();
     let is_undone = async || {
         let serving = site.all_serving().await;
@@ -82,7 +88,7 @@ pub(super) async fn restore_on_one_member(site: &mut Site, order: &[usize]) {
     restore_one_of_all(site, order[0]).await;
     site.start_each(&order[1..]).await;
     if !site.has_auto_join() {
-        let have_exited = async || order[1..].iter().all(|at| site.has_exited(*at));
+        let have_exited = async || order[1..].iter().all(|index| site.has_exited(*index));
         site.wait_until("an empty member does not exit", have_exited).await;
         site.stop(&order[1..]).await;
         for machine in &mut site.machines {
@@ -93,16 +99,17 @@ pub(super) async fn restore_on_one_member(site: &mut Site, order: &[usize]) {
     }
 }
 
-/// Stops and wipes all members, and then restores and starts the one on machine `at`.
-pub(super) async fn restore_one_of_all(site: &mut Site, at: usize) {
+/// Stops and wipes all members, and then restores and starts the one on machine `index`.
+pub(super) async fn restore_one_of_all(site: &mut Site, index: usize) {
     let backup = save(site).await;
     make_mistake(site, &backup.kept).await;
     site.stop(&site.all()).await;
     configure_new(site, "second");
     site.machines.iter_mut().for_each(|machine| machine.disk = SimDisk::new());
-    site.machines[at].disk = restored(site, at, &backup.snapshot);
-    site.start(at);
-    site.wait_until("a restored member does not start", async || site.running(at).is_some()).await;
+    site.machines[index].disk = restored(site, index, &backup.snapshot);
+    site.start(index);
+    site.wait_until("a restored member does not start", async || site.running(index).is_some())
+        .await;
 }
 
 /// Rolls back to copies of the volumes.
@@ -122,30 +129,32 @@ pub(super) async fn roll_back(site: &mut Site, order: &[usize]) {
 ///
 /// Precondition: its peers stay connected, and have seen it acknowledge later entries. It must then never serve, even
 /// after its database has been replaced. The remedy is the right volume.
-pub(super) async fn older_copy_without_store(site: &mut Site, at: usize) {
+pub(super) async fn older_copy_without_store(site: &mut Site, index: usize) {
     site.require_connected();
-    let older = copy(&site.machines[at].disk);
-    older.put(&site.machines[at].config.paths().store, b"damaged").expect("a working disk");
+    let older = copy(&site.machines[index].disk);
+    older
+        .put(&site.machines[index].config.paths().store, b"damaged")
+        .expect("the disk has no fault");
     site.await_writes(&site.all()).await;
-    site.stop(&[at]).await;
-    let right = std::mem::replace(&mut site.machines[at].disk, older);
-    site.start(at);
-    site.expect_no_service(&[at], "votes with an older log").await;
-    site.stop(&[at]).await;
-    site.machines[at].disk = right;
-    site.start(at);
+    site.stop(&[index]).await;
+    let current = std::mem::replace(&mut site.machines[index].disk, older);
+    site.start(index);
+    site.expect_no_service(&[index], "votes with an older log").await;
+    site.stop(&[index]).await;
+    site.machines[index].disk = current;
+    site.start(index);
 }
 
 pub(super) async fn save(site: &Site) -> Backup {
     let kept = site.record.borrow().kept.clone();
     let mut snapshot = Vec::new();
     let member = site.member(0).await;
-    member.backlog.commit_now().await.expect("it runs");
+    member.backlog.commit_now().await.expect("the member is running");
     let written = etched_datadir::snapshot::write(&member.store.view(), |part| {
         snapshot.extend_from_slice(&part.bytes);
         Ok(())
     });
-    written.expect("a sound store");
+    written.expect("the store is readable");
     Backup { snapshot, kept }
 }
 
@@ -157,7 +166,7 @@ pub(super) async fn prepare(site: &mut Site, backup: &Backup, suffix: &str) -> V
 
 fn restored_volumes(site: &mut Site, backup: &Backup, suffix: &str) -> Vec<SimDisk> {
     configure_new(site, &(site.machines[0].config.initial_cluster_token.clone() + suffix));
-    site.all().into_iter().map(|at| restored(site, at, &backup.snapshot)).collect()
+    site.all().into_iter().map(|index| restored(site, index, &backup.snapshot)).collect()
 }
 
 /// Writes a key by mistake, so that the operator has to roll back. Only the keys in `kept` are required to survive the
@@ -189,8 +198,8 @@ pub(super) fn configure_new(site: &mut Site, token: &str) {
     }
 }
 
-fn restored(site: &Site, at: usize, snapshot: &[u8]) -> SimDisk {
-    let config = &site.machines[at].config;
+fn restored(site: &Site, index: usize, snapshot: &[u8]) -> SimDisk {
+    let config = &site.machines[index].config;
     let disk = SimDisk::new();
     let plan = Restore {
         snapshot: "snapshot".into(),
@@ -201,7 +210,7 @@ fn restored(site: &Site, at: usize, snapshot: &[u8]) -> SimDisk {
         members: config
             .initial_cluster
             .iter()
-            .map(|of| (of.name.clone(), of.peer_urls.clone()))
+            .map(|member| (member.name.clone(), member.peer_urls.clone()))
             .collect(),
         token: config.initial_cluster_token.clone(),
         bump_revision: None,
@@ -229,23 +238,27 @@ pub(super) async fn replace_volumes(
     if restart == Restart::AfterStoppingAll {
         site.stop(order).await;
     }
-    for at in order.iter().copied() {
-        if restart == Restart::AfterStoppingAll && Some(&at) == order.last() {
+    for index in order.iter().copied() {
+        if restart == Restart::AfterStoppingAll && Some(&index) == order.last() {
             site.member(order[0]).await;
-            expect_to_stay_apart(site, at).await;
+            expect_not_to_join(site, index).await;
         }
-        site.stop(&[at]).await;
-        site.machines[at].disk = volumes[at].clone();
-        site.start_each(&[at]).await;
+        site.stop(&[index]).await;
+        site.machines[index].disk = volumes[index].clone();
+        site.start_each(&[index]).await;
     }
 }
 
 /// Starts a member whose peers have another history. It must neither serve nor give up its data.
-pub(super) async fn expect_to_stay_apart(site: &mut Site, at: usize) {
-    let before = site.set_aside(at);
-    site.start(at);
-    site.expect_no_service(&[at], "serves with another history").await;
-    assert_eq!(site.set_aside(at), before, "m{at} has given up the last copy");
+pub(super) async fn expect_not_to_join(site: &mut Site, index: usize) {
+    let before = site.damaged_files(index);
+    site.start(index);
+    site.expect_no_service(&[index], "serves with another history").await;
+    assert_eq!(
+        site.damaged_files(index),
+        before,
+        "m{index} has discarded the last copy of the data"
+    );
 }
 
 /// Returns a durable copy of a volume.
@@ -260,6 +273,6 @@ fn copy_tree(from: &SimDisk, to: &SimDisk, path: &Path) {
         return from.read(path).and_then(|bytes| to.put(path, &bytes)).expect("a file");
     };
     let parent = path.parent().expect("the root is not copied");
-    to.create_dir(path).and_then(|()| to.sync_dir(parent)).expect("a working disk");
+    to.create_dir(path).and_then(|()| to.sync_dir(parent)).expect("the disk has no fault");
     names.iter().for_each(|name| copy_tree(from, to, &path.join(name)));
 }

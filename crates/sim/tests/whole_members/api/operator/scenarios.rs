@@ -65,7 +65,8 @@ pub(in super::super) fn all() -> Vec<Goal> {
 }
 
 pub(in super::super) fn plan(name: &str, seed: u64) -> Plan {
-    let (.., setup, scenario) = SCENARIOS.iter().find(|it| it.0 == name).expect("a known scenario");
+    let (.., setup, scenario) =
+        SCENARIOS.iter().find(|scenario| scenario.0 == name).expect("a known scenario");
     setup.plan(seed, &[Procedure::Scenario(*scenario)])
 }
 
@@ -92,7 +93,7 @@ async fn join_past_empty_peer(site: &mut Site) {
     site.start(0);
     let first = site.wait_for("m0 does not join", async || site.running(0)).await;
     assert!(first.cluster.members().is_empty(), "m0 has a log without a quorum");
-    (1..4).for_each(|at| site.start(at));
+    (1..4).for_each(|index| site.start(index));
 }
 
 /// A rolling restore begins with a member that was replaced.
@@ -104,7 +105,7 @@ async fn restore_replaced_member(site: &mut Site) {
     let volumes = restores::prepare(site, &backup, "").await;
     site.stop(&[0]).await;
     site.machines[0].disk = volumes[0].clone();
-    restores::expect_to_stay_apart(site, 0).await;
+    restores::expect_not_to_join(site, 0).await;
     restores::replace_volumes(site, &volumes, &ORDER[1..], Restart::Rolling).await;
     assert_eq!(site.member(0).await.member_id, original);
 }
@@ -114,22 +115,22 @@ async fn repeat_restore(site: &mut Site) {
     let backup = restores::save(site).await;
     let volumes = restores::prepare(site, &backup, "").await;
     restores::replace_volumes(site, &volumes, ORDER, Restart::Rolling).await;
-    site.expect_right_data().await;
+    site.check_data().await;
     let volumes = restores::prepare(site, &backup, "").await;
     site.record.borrow_mut().is_suspended = true;
     site.stop(&ORDER[..2]).await;
     // The two clusters look the same from the first commit of the restored members until their first request.
     site.lose_requests();
-    for (at, volume) in volumes.iter().enumerate().take(2) {
-        site.machines[at].disk = volume.clone();
-        site.start(at);
+    for (index, volume) in volumes.iter().enumerate().take(2) {
+        site.machines[index].disk = volume.clone();
+        site.start(index);
     }
     // A member that has led has a request of its own in its log, which gives it a third history.
     let leaders = RefCell::new(BTreeSet::new());
-    let meets_old = |at: &usize| {
-        let Some((restored, old)) = site.running(*at).zip(site.running(2)) else { return false };
-        leaders.borrow_mut().extend(restored.raft.is_leader().then_some(*at));
-        !leaders.borrow().contains(at) && old.peers.active_since(restored.member_id).is_some()
+    let meets_old = |index: &usize| {
+        let Some((restored, old)) = site.running(*index).zip(site.running(2)) else { return false };
+        leaders.borrow_mut().extend(restored.raft.is_leader().then_some(*index));
+        !leaders.borrow().contains(index) && old.peers.active_since(restored.member_id).is_some()
     };
     match site.soon(async || (0..2).filter(meets_old).last()).await {
         Some(follower) => site.stop(&[1 - follower]).await,

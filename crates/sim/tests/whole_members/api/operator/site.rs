@@ -23,18 +23,18 @@ use tonic::Status;
 
 use super::super::client::rpc::{self, Rpc};
 use super::super::client::{Client, ROOT, is};
-use super::super::machine::{Standing, initial};
+use super::super::machine::{Membership, initial};
 use super::super::network::Wires;
 use super::super::workloads::admin;
 use super::super::world::{Task, World};
 use super::writers::{self, Record};
 
 /// The one limit within which anything that must happen has to happen.
-const PATIENCE: Duration = Duration::from_secs(90);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// After this time, the operator concludes that something optional will not happen.
-const SOON: Duration = Duration::from_secs(25);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(25);
 /// How long a member that must not serve is observed. This is long enough for a misbehaving member to do harm.
-const OBSERVATION: Duration = Duration::from_secs(10);
+const OBSERVATION_PERIOD: Duration = Duration::from_secs(10);
 /// The interval at which the operator checks a condition.
 const POLL: Duration = Duration::from_millis(100);
 /// After this many writes, members have stored the earlier commit indexes, and have compared their data.
@@ -88,7 +88,7 @@ impl Site {
         let rng = Rng::new(site.rng.next_u64());
         site.writers =
             Some(Task::spawn(writers::run(Rc::clone(world), Rc::clone(&site.record), rng)));
-        site.expect_right_data().await;
+        site.check_data().await;
         site
     }
 
@@ -114,7 +114,8 @@ impl Site {
 
     /// Lets partitions begin now and after each start, if the settings have them.
     pub(super) fn allow_partitions(&mut self) {
-        self.may_partition = self.world.settings.operator.is_some_and(|it| it.has_partitions);
+        self.may_partition =
+            self.world.settings.operator.is_some_and(|operator| operator.has_partitions);
         self.partition_by_chance();
     }
 
@@ -129,16 +130,16 @@ impl Site {
         if !self.may_partition || self.rng.chance(60) {
             return;
         }
-        let at = self.rng.below(self.machines.len());
-        let time = Duration::from_millis(self.rng.pick(&[500, 2500, 6000]));
+        let index = self.rng.below(self.machines.len());
+        let duration = Duration::from_millis(self.rng.pick(&[500, 2500, 6000]));
         let [cuts_out, cuts_in] = self.rng.pick(&[[true, true], [true, false], [false, true]]);
-        self.say(format_args!("cut m{at} for {time:?}; out: {cuts_out}, in: {cuts_in}"));
-        for other in self.all().into_iter().filter(|other| *other != at) {
+        self.log(format_args!("cut m{index} for {duration:?}; out: {cuts_out}, in: {cuts_in}"));
+        for other in self.all().into_iter().filter(|other| *other != index) {
             if cuts_out {
-                self.wires().cut(&url(at), &url(other), time);
+                self.wires().cut(&url(index), &url(other), duration);
             }
             if cuts_in {
-                self.wires().cut(&url(other), &url(at), time);
+                self.wires().cut(&url(other), &url(index), duration);
             }
         }
     }
@@ -150,14 +151,14 @@ impl Site {
 
     /// Lets a leader send one more membership change, and then cuts that link until [`Self::require_connected`].
     pub(super) fn cut_after_next_change(&self) {
-        self.wires().cut_after_change.set(Some(PATIENCE));
+        self.wires().cut_after_change.set(Some(WAIT_TIMEOUT));
     }
 
-    pub(super) fn start(&mut self, at: usize) {
-        self.say(format_args!("start m{at}"));
-        let machine = &self.world.machines[at];
-        assert_eq!(machine.standing.replace(Standing::Operated), Standing::Removed);
-        let next = &mut self.machines[at];
+    pub(super) fn start(&mut self, index: usize) {
+        self.log(format_args!("start m{index}"));
+        let machine = &self.world.machines[index];
+        assert_eq!(machine.membership.replace(Membership::Operated), Membership::Removed);
+        let next = &mut self.machines[index];
         next.exits = machine.exits.get();
         machine.config.replace(next.config.clone());
         machine.volume.replace(next.disk.clone());
@@ -166,8 +167,8 @@ impl Site {
     }
 
     pub(super) async fn start_each(&mut self, machines: &[usize]) {
-        for at in machines {
-            self.start(*at);
+        for index in machines {
+            self.start(*index);
             self.partition_by_chance();
             // Vary how far one member gets before the next one starts.
             sleep(Duration::from_millis(self.rng.pick(&[0, 50, 700, 4000]))).await;
@@ -176,21 +177,21 @@ impl Site {
 
     /// Stops or kills these processes, or cuts their power, one after the other.
     pub(super) async fn stop(&mut self, machines: &[usize]) {
-        for at in machines {
+        for index in machines {
             let power_cut = self.power_cut();
             let loss = self.rng.pick(&[None, None, Some(Loss::Process), Some(power_cut)]);
-            self.end(*at, loss).await;
+            self.end(*index, loss).await;
         }
     }
 
     /// Cuts the power of these machines at the same moment.
     pub(super) async fn cut_power(&mut self, machines: &[usize]) {
-        for at in machines {
+        for index in machines {
             let loss = self.power_cut();
-            self.begin_to_end(*at, Some(loss));
+            self.begin_stop(*index, Some(loss));
         }
-        for at in machines {
-            self.until_ended(*at).await;
+        for index in machines {
+            self.wait_until_stopped(*index).await;
         }
     }
 
@@ -198,18 +199,18 @@ impl Site {
         if self.rng.chance(50) { Loss::Unsynced } else { Loss::Torn(self.rng.next_u64()) }
     }
 
-    /// Ends the process on machine `at`, if it runs. Without a `loss`, the process stops gracefully.
-    pub(super) async fn end(&mut self, at: usize, loss: Option<Loss>) {
-        self.begin_to_end(at, loss);
-        self.until_ended(at).await;
+    /// Ends the process on machine `index`, if it runs. Without a `loss`, the process stops gracefully.
+    pub(super) async fn end(&mut self, index: usize, loss: Option<Loss>) {
+        self.begin_stop(index, loss);
+        self.wait_until_stopped(index).await;
     }
 
-    fn begin_to_end(&self, at: usize, loss: Option<Loss>) {
-        let machine = &self.world.machines[at];
-        if machine.standing.replace(Standing::Removed) == Standing::Removed {
+    fn begin_stop(&self, index: usize, loss: Option<Loss>) {
+        let machine = &self.world.machines[index];
+        if machine.membership.replace(Membership::Removed) == Membership::Removed {
             return;
         }
-        self.say(format_args!("stop m{at}: {loss:?}"));
+        self.log(format_args!("stop m{index}: {loss:?}"));
         machine.stop.send_replace(true);
         match loss {
             Some(loss) if machine.is_running.get() => machine.kill(loss),
@@ -218,66 +219,67 @@ impl Site {
         }
     }
 
-    async fn until_ended(&self, at: usize) {
+    async fn wait_until_stopped(&self, index: usize) {
         // Each process holds a receiver.
-        let ended = tokio::time::timeout(PATIENCE, self.world.machines[at].stop.closed()).await;
-        assert!(ended.is_ok(), "m{at} does not stop\n{}", self.wires().summary());
+        let ended =
+            tokio::time::timeout(WAIT_TIMEOUT, self.world.machines[index].stop.closed()).await;
+        assert!(ended.is_ok(), "m{index} does not stop\n{}", self.wires().summary());
     }
 
-    /// Returns the member on machine `at`, if it has left standby.
-    pub(super) fn running(&self, at: usize) -> Option<Arc<MemberState>> {
-        Some(Arc::clone(&self.world.machines[at].api()?.member))
+    /// Returns the member on machine `index`, if it has left standby.
+    pub(super) fn running(&self, index: usize) -> Option<Arc<MemberState>> {
+        Some(Arc::clone(&self.world.machines[index].api()?.member))
     }
 
-    pub(super) fn is_in_standby(&self, at: usize) -> bool {
-        self.wires().is_in_standby(&url(at))
+    pub(super) fn is_in_standby(&self, index: usize) -> bool {
+        self.wires().is_in_standby(&url(index))
     }
 
-    /// Returns whether a process on machine `at` has exited since [`Self::start`].
-    pub(super) fn has_exited(&self, at: usize) -> bool {
-        self.world.machines[at].exits.get() > self.machines[at].exits
+    /// Returns whether a process on machine `index` has exited since [`Self::start`].
+    pub(super) fn has_exited(&self, index: usize) -> bool {
+        self.world.machines[index].exits.get() > self.machines[index].exits
     }
 
     /// Like each run of etcdctl, this client has its own connection and login.
-    fn etcdctl(&self, at: usize) -> Client {
+    fn etcdctl(&self, index: usize) -> Client {
         let mut rng = Rng::new(self.world.count("commands", 1));
-        Client::at(&self.world, ROOT, at, &mut rng)
+        Client::at(&self.world, ROOT, index, &mut rng)
     }
 
-    /// Sends one command to machine `at`.
+    /// Sends one command to machine `index`.
     pub(super) async fn command(
         &self,
-        at: usize,
+        index: usize,
         rpc: &Rpc,
         request: impl Message,
     ) -> Result<(), Status> {
-        self.etcdctl(at).call(rpc, &request).await
+        self.etcdctl(index).call(rpc, &request).await
     }
 
-    /// Returns the member on machine `at`, if that member is a voter and serves a linearizable read.
-    async fn serving(&self, at: usize) -> Option<Arc<MemberState>> {
-        self.running(at)?;
+    /// Returns the member on machine `index`, if that member is a voter and serves a linearizable read.
+    async fn serving(&self, index: usize) -> Option<Arc<MemberState>> {
+        self.running(index)?;
         let request = pb::RangeRequest { key: "k".into(), ..Default::default() };
         let read =
-            self.etcdctl(at).call_within::<()>(&rpc::RANGE, &request, Some(READ_TIMEOUT)).await;
-        self.running(at).filter(|_| read.result.is_ok())
+            self.etcdctl(index).call_within::<()>(&rpc::RANGE, &request, Some(READ_TIMEOUT)).await;
+        self.running(index).filter(|_| read.result.is_ok())
     }
 
     pub(super) async fn all_serving(&self) -> Vec<Arc<MemberState>> {
         let mut members = Vec::new();
-        for at in self.all() {
-            members.extend(self.serving(at).await);
+        for index in self.all() {
+            members.extend(self.serving(index).await);
         }
         members
     }
 
     /// Waits for an outcome that need not happen.
     pub(super) async fn soon<T>(&self, outcome: impl AsyncFn() -> Option<T>) -> Option<T> {
-        poll(SOON, outcome).await
+        poll(SHORT_TIMEOUT, outcome).await
     }
 
-    pub(super) async fn serves_soon(&self, at: usize) -> bool {
-        self.soon(async || self.serving(at).await).await.is_some()
+    pub(super) async fn serves_soon(&self, index: usize) -> bool {
+        self.soon(async || self.serving(index).await).await.is_some()
     }
 
     /// Waits for an outcome that must happen.
@@ -286,7 +288,7 @@ impl Site {
         failure: &str,
         outcome: impl AsyncFn() -> Option<T>,
     ) -> T {
-        let outcome = poll(PATIENCE, outcome).await;
+        let outcome = poll(WAIT_TIMEOUT, outcome).await;
         outcome.unwrap_or_else(|| panic!("{failure}\n{}", self.wires().summary()))
     }
 
@@ -297,92 +299,92 @@ impl Site {
     /// Observes these machines for a while, and checks that they never serve.
     pub(super) async fn expect_no_service(&self, machines: &[usize], failure: &str) {
         let serving = async || {
-            for at in machines {
-                if self.serving(*at).await.is_some() {
-                    return Some(at);
+            for index in machines {
+                if self.serving(*index).await.is_some() {
+                    return Some(index);
                 }
             }
             None
         };
-        if let Some(at) = poll(OBSERVATION, serving).await {
-            panic!("m{at} {failure}\n{}", self.wires().summary());
+        if let Some(index) = poll(OBSERVATION_PERIOD, serving).await {
+            panic!("m{index} {failure}\n{}", self.wires().summary());
         }
     }
 
     /// Waits until these members serve, and have applied several more writes.
     pub(super) async fn await_writes(&self, machines: &[usize]) {
-        for at in machines {
-            self.member(*at).await;
+        for index in machines {
+            self.member(*index).await;
         }
-        let goal = self.record.borrow().acknowledged + WRITES;
-        self.wait_until("writes fail", async || self.record.borrow().acknowledged >= goal).await;
-        for at in machines {
-            self.member(*at).await;
+        let target = self.record.borrow().acknowledged + WRITES;
+        self.wait_until("writes fail", async || self.record.borrow().acknowledged >= target).await;
+        for index in machines {
+            self.member(*index).await;
         }
     }
 
-    /// Waits until the member on machine `at` serves requests, and returns the member.
-    pub(super) async fn member(&self, at: usize) -> Arc<MemberState> {
-        self.repeat(at, "serve", async |member| Some(member)).await
+    /// Waits until the member on machine `index` serves requests, and returns the member.
+    pub(super) async fn member(&self, index: usize) -> Arc<MemberState> {
+        self.repeat(index, "serve", async |member| Some(member)).await
     }
 
-    /// Retries a command on the member of machine `at` until it succeeds.
+    /// Retries a command on the member of machine `index` until it succeeds.
     pub(super) async fn repeat<T>(
         &self,
-        at: usize,
-        what: &str,
+        index: usize,
+        action: &str,
         command: impl AsyncFn(Arc<MemberState>) -> Option<T>,
     ) -> T {
-        let attempt = async || command(self.serving(at).await?).await;
-        self.wait_for(&format!("m{at} does not {what}"), attempt).await
+        let attempt = async || command(self.serving(index).await?).await;
+        self.wait_for(&format!("m{index} does not {action}"), attempt).await
     }
 
-    /// Removes the member on machine `at`, like `etcdctl member remove` sent to machine `through`.
-    pub(super) async fn remove(&self, at: usize, through: usize) {
-        self.say(format_args!("remove m{at}"));
-        self.repeat(through, "remove a member", async |member| {
-            let Some(id) = id_at(&member, at) else { return Some(()) };
+    /// Removes the member on machine `index`, like `etcdctl member remove` sent to machine `via`.
+    pub(super) async fn remove(&self, index: usize, via: usize) {
+        self.log(format_args!("remove m{index}"));
+        self.repeat(via, "remove a member", async |member| {
+            let Some(id) = id_at(&member, index) else { return Some(()) };
             drop(member);
-            self.command(through, &rpc::REMOVE_MEMBER, pb::MemberRemoveRequest { id }).await.ok()
+            self.command(via, &rpc::REMOVE_MEMBER, pb::MemberRemoveRequest { id }).await.ok()
         })
         .await;
     }
 
     /// Runs `etcdctl member add`, starts the member on an empty volume with the printed settings, and runs `member
     /// promote` if it is a learner.
-    pub(super) async fn add(&mut self, at: usize, through: usize) {
-        self.stop(&[at]).await;
+    pub(super) async fn add(&mut self, index: usize, via: usize) {
+        self.stop(&[index]).await;
         let is_learner = self.rng.chance(50);
-        self.say(format_args!("add m{at}; as a learner: {is_learner}"));
-        let request = pb::MemberAddRequest { peer_ur_ls: initial(at).peer_urls, is_learner };
+        self.log(format_args!("add m{index}; as a learner: {is_learner}"));
+        let request = pb::MemberAddRequest { peer_ur_ls: initial(index).peer_urls, is_learner };
         let (id, listed) = self
-            .repeat(through, "add a member", async |member| {
+            .repeat(via, "add a member", async |member| {
                 drop(member);
-                let _ = self.command(through, &rpc::ADD_MEMBER, request.clone()).await;
-                let member = self.running(through)?;
+                let _ = self.command(via, &rpc::ADD_MEMBER, request.clone()).await;
+                let member = self.running(via)?;
                 let listed =
                     self.all().into_iter().filter(|other| id_at(&member, *other).is_some());
-                Some((id_at(&member, at)?, listed.map(initial).collect()))
+                Some((id_at(&member, index)?, listed.map(initial).collect()))
             })
             .await;
-        let machine = &mut self.machines[at];
+        let machine = &mut self.machines[index];
         machine.config.initial_cluster = listed;
         machine.config.initial_cluster_state = ClusterState::Existing;
         machine.disk = SimDisk::new();
-        self.start_each(&[at]).await;
+        self.start_each(&[index]).await;
         if is_learner {
-            self.promote(id, through).await;
+            self.promote(id, via).await;
         }
-        self.member(at).await;
+        self.member(index).await;
     }
 
-    async fn promote(&self, id: u64, through: usize) {
+    async fn promote(&self, id: u64, via: usize) {
         // A promotion that a partition interrupts may still take effect.
         let is_uncertain = Cell::new(false);
-        self.repeat(through, "promote a member", async |member| {
+        self.repeat(via, "promote a member", async |member| {
             drop(member);
             let request = pb::MemberPromoteRequest { id };
-            let Err(status) = self.command(through, &rpc::PROMOTE_MEMBER, request).await else {
+            let Err(status) = self.command(via, &rpc::PROMOTE_MEMBER, request).await else {
                 return Some(());
             };
             if is(&status, Error::MemberNotLearner) {
@@ -396,47 +398,51 @@ impl Site {
         .await;
     }
 
-    /// Returns the names of the damaged files that repairs have renamed and preserved on machine `at`.
-    pub(super) fn set_aside(&self, at: usize) -> Vec<String> {
+    /// Returns the names of the damaged files that repairs have renamed and preserved on machine `index`.
+    pub(super) fn damaged_files(&self, index: usize) -> Vec<String> {
         let mut names =
-            self.machines[at].disk.list(Path::new(crate::host::DIRECTORY)).unwrap_or_default();
+            self.machines[index].disk.list(Path::new(crate::host::DIRECTORY)).unwrap_or_default();
         names.retain(|name| name.contains(".damaged-"));
         names
     }
 
     /// Checks that all members serve, with every recorded write, no mistake, and the same users and leases.
-    pub(super) async fn expect_right_data(&self) {
+    pub(super) async fn check_data(&self) {
         self.await_writes(&self.all()).await;
         let mut leases = BTreeSet::new();
         let kept = self.record.borrow().kept.clone();
-        for at in 0..self.machines.len() {
-            let member = self.member(at).await;
+        for index in 0..self.machines.len() {
+            let member = self.member(index).await;
             let record = self.record.borrow();
-            assert_eq!(kept.iter().find(|key| !has(&member, key)), None, "m{at} has lost a write");
+            assert_eq!(
+                kept.iter().find(|key| !has(&member, key)),
+                None,
+                "m{index} has lost a write"
+            );
             assert_eq!(
                 record.mistakes.iter().find(|key| has(&member, key)),
                 None,
-                "m{at} has not gone back"
+                "m{index} still has a write that the restore should undo"
             );
             assert_eq!(
                 member.reader.key_count() as i64 + 1,
                 member.reader.current_revision(),
-                "m{at} has a write twice"
+                "m{index} applied a write twice"
             );
             assert_eq!(
                 (member.cluster.members().len(), member.cluster.read().alarms.len()),
                 (self.machines.len(), 0)
             );
             let auth_revision = member.auth.is_enabled().then(|| member.auth.revision());
-            assert_eq!(auth_revision, self.auth_revision, "m{at} has other users");
+            assert_eq!(auth_revision, self.auth_revision, "m{index} has a different auth revision");
             leases.insert(BTreeSet::from_iter(member.leases.lessor().leases()));
         }
         assert_eq!(leases.len(), 1, "members have different leases: {leases:?}");
         assert!(!kept.is_empty(), "no client has written");
     }
 
-    pub(super) fn say(&self, what: std::fmt::Arguments<'_>) {
-        self.world.log(what);
+    pub(super) fn log(&self, message: std::fmt::Arguments<'_>) {
+        self.world.log(message);
     }
 }
 
@@ -456,15 +462,15 @@ pub(super) fn has(member: &MemberState, key: &str) -> bool {
     member.reader.count(key.as_bytes(), b"") > 0
 }
 
-fn url(at: usize) -> String {
-    initial(at).peer_urls.remove(0)
+fn url(index: usize) -> String {
+    initial(index).peer_urls.remove(0)
 }
 
-pub(super) fn id_at(state: &MemberState, at: usize) -> Option<u64> {
+pub(super) fn id_at(state: &MemberState, index: usize) -> Option<u64> {
     state
         .cluster
         .members()
         .iter()
-        .find(|member| member.peer_urls == initial(at).peer_urls)
+        .find(|member| member.peer_urls == initial(index).peer_urls)
         .map(|member| member.id)
 }

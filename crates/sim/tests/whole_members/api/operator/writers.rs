@@ -39,20 +39,20 @@ pub(super) struct Record {
 /// Each machine has one client, which keeps its connection and its token through all procedures.
 pub(super) async fn run(world: Rc<World>, record: Rc<RefCell<Record>>, mut rng: Rng) {
     let machines = 0..world.machines.len();
-    let client = |at| Rc::new(Client::at(&world, APP, at, &mut rng));
+    let client = |index| Rc::new(Client::at(&world, APP, index, &mut rng));
     let clients: Vec<_> = machines.clone().map(client).collect();
     let mut writes = JoinSet::new();
     for number in 0_usize.. {
         sleep(WRITE_INTERVAL).await;
-        let is_open = |at: &usize| {
-            let api = world.machines[*at].api();
+        let is_open = |index: &usize| {
+            let api = world.machines[*index].api();
             api.is_some_and(|api| api.member.lifecycle.is_published())
-                && record.borrow().avoided != Some(*at)
+                && record.borrow().avoided != Some(*index)
         };
         let open: Vec<usize> = machines.clone().filter(is_open).collect();
-        if let Some(at) = open.get(number % open.len().max(1)) {
+        if let Some(index) = open.get(number % open.len().max(1)) {
             writes.spawn_local(write(
-                Rc::clone(&clients[*at]),
+                Rc::clone(&clients[*index]),
                 format!("k/{number}"),
                 Rc::clone(&record),
             ));

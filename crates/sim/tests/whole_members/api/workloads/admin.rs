@@ -25,23 +25,29 @@ pub(in super::super) async fn add_users(world: &Rc<World>, rng: &mut Rng) {
     for name in [ROOT, APP, GUEST] {
         let password = PASSWORD.into();
         let user = pb::AuthUserAddRequest { name: name.into(), password, ..Default::default() };
-        must(client, &rpc::ADD_USER, user).await;
-        must(client, &rpc::ADD_ROLE, pb::AuthRoleAddRequest { name: name.into() }).await;
-        must(client, &rpc::GRANT_ROLE, role_grant(name)).await;
+        call_and_expect_ok(client, &rpc::ADD_USER, user).await;
+        call_and_expect_ok(client, &rpc::ADD_ROLE, pb::AuthRoleAddRequest { name: name.into() })
+            .await;
+        call_and_expect_ok(client, &rpc::GRANT_ROLE, role_grant(name)).await;
     }
     // A change to a role must reach each of its users.
     let shared = pb::AuthUserGrantRoleRequest { user: APP.into(), role: GUEST.into() };
-    must(client, &rpc::GRANT_ROLE, shared).await;
+    call_and_expect_ok(client, &rpc::GRANT_ROLE, shared).await;
     let everything = Span { key: "a".into(), end: "z".into() };
-    must(client, &rpc::GRANT_PERMISSION, permission_grant(APP, everything)).await;
-    must(client, &rpc::GRANT_PERMISSION, permission_grant(GUEST, Span::prefix(SECRETS))).await;
+    call_and_expect_ok(client, &rpc::GRANT_PERMISSION, permission_grant(APP, everything)).await;
+    call_and_expect_ok(
+        client,
+        &rpc::GRANT_PERMISSION,
+        permission_grant(GUEST, Span::prefix(SECRETS)),
+    )
+    .await;
     if world.settings.auth == Auth::On {
-        must(client, &rpc::ENABLE_AUTH, pb::AuthEnableRequest {}).await;
+        call_and_expect_ok(client, &rpc::ENABLE_AUTH, pb::AuthEnableRequest {}).await;
     }
 }
 
-async fn must(client: &Client, rpc: &Rpc, request: impl Message) {
-    client.call::<()>(rpc, &request).await.expect("a new cluster takes the command");
+async fn call_and_expect_ok(client: &Client, rpc: &Rpc, request: impl Message) {
+    client.call::<()>(rpc, &request).await.expect("a new cluster accepts the command");
 }
 
 async fn command(client: &Client, rpc: &Rpc, request: impl Message) {
@@ -64,7 +70,7 @@ pub(super) async fn enable_auth(world: &Rc<World>, rng: &mut Rng) {
 /// Changes the guest's password, or takes its role or permission away for a while.
 pub(super) async fn change_rights(world: &Rc<World>, rng: &mut Rng) {
     let client = &Client::any(world, ROOT, rng);
-    let time = below(rng, Duration::from_secs(8));
+    let duration = below(rng, Duration::from_secs(8));
     let name = GUEST.to_owned();
     match rng.below(3) {
         0 => {
@@ -75,7 +81,7 @@ pub(super) async fn change_rights(world: &Rc<World>, rng: &mut Rng) {
         1 => {
             let revocation = pb::AuthUserRevokeRoleRequest { name, role: GUEST.into() };
             command(client, &rpc::REVOKE_ROLE, revocation).await;
-            sleep(time).await;
+            sleep(duration).await;
             command(client, &rpc::GRANT_ROLE, role_grant(GUEST)).await;
         }
         _ => {
@@ -83,7 +89,7 @@ pub(super) async fn change_rights(world: &Rc<World>, rng: &mut Rng) {
             let revocation =
                 pb::AuthRoleRevokePermissionRequest { role: name, key, range_end: end };
             command(client, &rpc::REVOKE_PERMISSION, revocation).await;
-            sleep(time).await;
+            sleep(duration).await;
             let grant = permission_grant(GUEST, Span::prefix(SECRETS));
             command(client, &rpc::GRANT_PERMISSION, grant).await;
         }
@@ -122,13 +128,13 @@ pub(super) async fn change_role(world: &Rc<World>, rng: &mut Rng) {
         // A grant without a response could take effect at any later time.
         let Ok(()) = client.call(&rpc::GRANT_PERMISSION, &grant).await else { return };
         let result = client.call::<pb::AuthRoleGetResponse>(&rpc::GET_ROLE, &request).await;
-        let Ok(pb::AuthRoleGetResponse { perm: all, .. }) = result else { return };
+        let Ok(pb::AuthRoleGetResponse { perm: permissions, .. }) = result else { return };
         let is_wider = |old: &Permission| {
             old.range_end == new.range_end && *old != new && new.perm_type() != Readwrite
         };
         assert!(
-            all.contains(&new) && !all.iter().any(is_wider),
-            "a grant leaves other rights: {all:?}"
+            permissions.contains(&new) && !permissions.iter().any(is_wider),
+            "a grant results in unexpected permissions: {permissions:?}"
         );
     }
 }

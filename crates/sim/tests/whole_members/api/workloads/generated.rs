@@ -50,7 +50,7 @@ pub(super) async fn race(world: &Rc<World>, subject: Subject, rng: &mut Rng) {
     let size = world.machines.len();
     let user = if subject == Subject::User { ROOT } else { APP };
     let mut clients: Vec<Rc<Client>> =
-        (0..size.max(2)).map(|at| Rc::new(Client::at(world, user, at % size, rng))).collect();
+        (0..size.max(2)).map(|index| Rc::new(Client::at(world, user, index % size, rng))).collect();
     if subject == Subject::User {
         clients.push(Client::any(world, VISITOR, rng));
     }

@@ -16,7 +16,7 @@ use super::{keys, leases};
 
 /// The calls differ in how the server checks the caller's rights.
 #[derive(Clone, Copy)]
-enum Habit {
+enum Operation {
     Put,
     TimeToLive,
     Grant,
@@ -26,8 +26,8 @@ enum Habit {
 }
 
 /// `ListLeases` counts twice, because it is the only call that a member serves without a quorum.
-const HABITS: [Habit; 7] = {
-    use Habit::*;
+const OPERATIONS: [Operation; 7] = {
+    use Operation::*;
     [Put, TimeToLive, Grant, ListLeases, ListLeases, RangeStream, Range]
 };
 
@@ -36,13 +36,13 @@ pub(super) async fn run(world: &Rc<World>, rng: &mut Rng) {
     let pause = millis(rng, &[200, 1000]);
     // A call that waits at a lagging member keeps a client from its other habits, so most clients have only one.
     let count = rng.pick(&[1, 1, 4]);
-    let habits: Vec<Habit> = (0..count).map(|_| rng.pick(&HABITS)).collect();
+    let operations: Vec<Operation> = (0..count).map(|_| rng.pick(&OPERATIONS)).collect();
     for _ in 0..40 {
         if world.is_over() {
             break;
         }
         let before = world.history().rights;
-        let has_access = use_rights(&client, rng.pick(&habits), rng).await;
+        let has_access = use_rights(&client, rng.pick(&operations), rng).await;
         if before.denied_since.is_some() && before == world.history().rights {
             assert!(!has_access, "a revoked permission is used");
             world.count("denials", 1);
@@ -52,25 +52,25 @@ pub(super) async fn run(world: &Rc<World>, rng: &mut Rng) {
 }
 
 /// Makes one kind of call. Returns whether it has read or written a secret.
-async fn use_rights(client: &Client, habit: Habit, rng: &mut Rng) -> bool {
+async fn use_rights(client: &Client, operation: Operation, rng: &mut Rng) -> bool {
     let Span { key, end } = Span::prefix(SECRETS);
     let secrets = pb::RangeRequest { key, range_end: end, ..Default::default() };
-    match habit {
-        Habit::Put => keys::put(client, SECRETS, 0, rng).await,
-        Habit::TimeToLive => list_keys_of_lease(client, rng).await,
-        Habit::Grant => {
+    match operation {
+        Operation::Put => keys::put(client, SECRETS, 0, rng).await,
+        Operation::TimeToLive => list_keys_of_lease(client, rng).await,
+        Operation::Grant => {
             // Only the token matters for this call, and the client checks that.
             let _ = client.call::<()>(&rpc::GRANT, &pb::LeaseGrantRequest { ttl: 2, id: 0 }).await;
             false
         }
-        Habit::ListLeases => {
+        Operation::ListLeases => {
             let _ = client.call::<()>(&rpc::LEASES, &pb::LeaseLeasesRequest {}).await;
             false
         }
-        Habit::RangeStream if client.style != Style::Json => {
+        Operation::RangeStream if client.style != Style::Json => {
             keys::range_stream(client, &secrets, rng).await.is_ok()
         }
-        Habit::RangeStream | Habit::Range => keys::range(client, &secrets).await.is_ok(),
+        Operation::RangeStream | Operation::Range => keys::range(client, &secrets).await.is_ok(),
     }
 }
 

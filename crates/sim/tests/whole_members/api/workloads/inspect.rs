@@ -48,8 +48,11 @@ async fn ask_quorum(client: &Client, rpc: &Rpc, request: impl Message) {
     let began = Instant::now();
     let reply = client.call_within::<()>(rpc, &request, Some(Duration::from_secs(10))).await;
     let fault = client.world.liveness.lasting(began, Duration::ZERO);
-    let isolated = fault.filter(|it| it.fault == Fault::Isolate).and_then(|it| it.machine);
-    let is_alone = reply.places.last().is_some_and(|place| Some(place.machine) == isolated);
+    let isolated = fault
+        .filter(|disturbance| disturbance.fault == Fault::Isolate)
+        .and_then(|disturbance| disturbance.machine);
+    let is_alone =
+        reply.instances.last().is_some_and(|instance| Some(instance.machine) == isolated);
     assert!(!(is_alone && reply.result.is_ok()), "a call succeeds without a quorum");
 }
 

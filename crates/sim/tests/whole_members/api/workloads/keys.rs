@@ -33,14 +33,14 @@ pub(super) async fn run(world: &Rc<World>, rng: &mut Rng) {
     use Operation::*;
     let client = Client::any(world, APP, rng);
     let all = [Put, Put, Put, Delete, Txn, Txn, Compare, Range, Range, RangeStream];
-    let habits: Vec<Operation> = (0..rng.pick(&[2, 8])).map(|_| rng.pick(&all)).collect();
+    let operations: Vec<Operation> = (0..rng.pick(&[2, 8])).map(|_| rng.pick(&all)).collect();
     let pause = millis(rng, &[1, 100, 600, 1200, 1200]);
     for _ in 0..rng.pick(&[15, 30, 50]) {
         if world.is_over() {
             break;
         }
         let prefix = rng.pick(&[KEYS, KEYS, SECRETS]);
-        match rng.pick(&habits) {
+        match rng.pick(&operations) {
             Put => _ = put(&client, prefix, 0, rng).await,
             Delete => delete(&client, prefix, rng).await,
             Txn => compare_and_swap(&client, prefix, rng).await,
@@ -144,8 +144,8 @@ async fn delete(client: &Client, prefix: &str, rng: &mut Rng) {
 /// A transaction without operations, with which a client asks whether a key is unchanged.
 async fn compare(client: &Client, prefix: &str, rng: &mut Rng) {
     let key = any_key(prefix, rng);
-    let floor = client.world.history().seen;
-    let guess = modified(&client.world.history(), &key, floor);
+    let seen_revision = client.world.history().seen;
+    let guess = modified(&client.world.history(), &key, seen_revision);
     let request =
         pb::TxnRequest { compare: vec![is_modified_at(&key, guess)], ..Default::default() };
     let _ = execute(client, Op::RequestTxn(request)).await;
@@ -167,8 +167,8 @@ fn is_modified_at(key: &Bytes, revision: i64) -> pb::Compare {
 async fn compare_and_swap(client: &Client, prefix: &str, rng: &mut Rng) {
     let world = &client.world;
     let key = any_key(prefix, rng);
-    let floor = world.history().seen;
-    let guess = modified(&world.history(), &key, floor - rng.pick(&[0, 0, 5]));
+    let seen_revision = world.history().seen;
+    let guess = modified(&world.history(), &key, seen_revision - rng.pick(&[0, 0, 5]));
     let put =
         pb::PutRequest { key: key.clone(), value: any_value(world, rng), ..Default::default() };
     let Span { key: first, end } = any_span(prefix, rng);
@@ -198,10 +198,10 @@ fn any_range(world: &World, prefix: &str, rng: &mut Rng) -> pb::RangeRequest {
 }
 
 pub(super) async fn range(client: &Client, request: &pb::RangeRequest) -> Result<(), Status> {
-    let floor = client.world.history().seen;
+    let seen_revision = client.world.history().seen;
     let mut request = request.clone();
     // Also sort sometimes, because a sorted range takes a different code path.
-    if floor % 5 == 0 {
+    if seen_revision % 5 == 0 {
         request.sort_order = SortOrder::Descend as i32;
         request.sort_target = SortTarget::Mod as i32;
     }
@@ -255,23 +255,26 @@ impl Start {
 pub(super) async fn execute(client: &Client, request: Op) -> Result<(), Status> {
     let world = &client.world;
     let start = Start::now(world);
-    let ordered = world.proxy.seen.get();
+    let proxy_revision = world.proxy.seen.get();
     let result = match &request {
-        Op::RequestRange(it) => client.call(&rpc::RANGE, it).await.map(OpResponse::ResponseRange),
-        Op::RequestPut(it) => client.call(&rpc::PUT, it).await.map(OpResponse::ResponsePut),
-        Op::RequestDeleteRange(it) => {
-            client.call(&rpc::DELETE, it).await.map(OpResponse::ResponseDeleteRange)
+        Op::RequestRange(body) => {
+            client.call(&rpc::RANGE, body).await.map(OpResponse::ResponseRange)
         }
-        Op::RequestTxn(it) => client.call(&rpc::TXN, it).await.map(OpResponse::ResponseTxn),
+        Op::RequestPut(body) => client.call(&rpc::PUT, body).await.map(OpResponse::ResponsePut),
+        Op::RequestDeleteRange(body) => {
+            client.call(&rpc::DELETE, body).await.map(OpResponse::ResponseDeleteRange)
+        }
+        Op::RequestTxn(body) => client.call(&rpc::TXN, body).await.map(OpResponse::ResponseTxn),
     };
     let command = Command::Keys(request);
     if result.as_ref().is_err_and(is_refusal) {
         world.history().refuse(&command);
     }
     let response = result?;
-    let is_ordered = client.is_proxied() && world.settings.proxy.is_some_and(|it| it.ordering);
+    let is_ordered =
+        client.is_proxied() && world.settings.proxy.is_some_and(|proxy| proxy.ordering);
     if let (true, OpResponse::ResponseRange(range)) = (is_ordered, &response) {
-        let revision = world.history().observe(range.header, ordered);
+        let revision = world.history().observe(range.header, proxy_revision);
         world.proxy.seen.update(|seen| seen.max(revision));
     }
     check_response(world, &command, start, response);
@@ -283,21 +286,22 @@ fn check_response(world: &World, command: &Command, start: Start, mut response: 
     let Start { index, seen } =
         if command.is_serializable() { Start { index: 0, seen: 0 } } else { start };
     let header = match &mut response {
-        OpResponse::ResponseRange(it) => &mut it.header,
-        OpResponse::ResponsePut(it) => &mut it.header,
-        OpResponse::ResponseDeleteRange(it) => &mut it.header,
-        OpResponse::ResponseTxn(it) => &mut it.header,
+        OpResponse::ResponseRange(body) => &mut body.header,
+        OpResponse::ResponsePut(body) => &mut body.header,
+        OpResponse::ResponseDeleteRange(body) => &mut body.header,
+        OpResponse::ResponseTxn(body) => &mut body.header,
     };
     let revision = history.observe(*header, seen);
     *header = Some(pb::ResponseHeader { revision, ..Default::default() });
     let model = &mut history.model;
-    let is_right = if command.is_read() {
-        let mut states = model.states_since(index).iter().filter(|it| it.revision == revision);
+    let matches_model = if command.is_read() {
+        let mut states =
+            model.states_since(index).iter().filter(|state| state.revision == revision);
         let expected = |state: &State| model.evaluate(state, command).ok()?.response;
         states.any(|state| expected(state).as_ref() == Some(&response))
     } else {
         model.claim(index, command, &response)
     };
-    assert!(is_right, "a response differs from the model: {command:?}: {response:?}");
+    assert!(matches_model, "a response differs from the model: {command:?}: {response:?}");
     world.count(if command.is_read() { "reads" } else { "writes" }, 1);
 }

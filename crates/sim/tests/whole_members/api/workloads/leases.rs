@@ -13,7 +13,7 @@ use etched_proto::etcdserverpb as pb;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Status;
 
-use super::super::client::{APP, Client, Place, REFUSED, Stream, Style, is, rpc};
+use super::super::client::{APP, Client, REFUSED, ServerInstance, Stream, Style, is, rpc};
 use super::super::faults::LINGER;
 use super::super::history::{KEYS, SECRETS};
 use super::super::liveness::{Disturbance, STEERING};
@@ -140,7 +140,7 @@ impl Keeper {
             .map_or(client.endpoints.len(), |proxy| proxy.endpoints);
         // With two endpoints, each login can take the healthy member and each stream the other one.
         let faults = world.liveness.since(self.granted_at);
-        let disk_faults = faults.iter().filter(|fault| fault.is_of_disk()).count();
+        let disk_faults = faults.iter().filter(|fault| fault.is_disk_fault()).count();
         let was_enabled = without_auth_at.is_none();
         let breaks_cycle = match world.settings.auth {
             Auth::Off => true,
@@ -170,9 +170,9 @@ impl Keeper {
             "a lease is lost although a quorum was reachable: {id:x}"
         );
         let was_healthy = world.is_healthy_since(Instant::now() - *ttl - 2 * RETRY);
-        let is_excused = without_auth_at.is_some_and(|at| self.is_lost_to_first_login(at));
+        let is_exempt = without_auth_at.is_some_and(|at| self.is_lost_to_first_login(at));
         assert!(
-            !was_healthy || Exemption::LeaseLostToFirstLogin.covers(is_excused),
+            !was_healthy || Exemption::LeaseLostToFirstLogin.covers(is_exempt),
             "a lease is lost in a healthy cluster: {id:x}"
         );
     }
@@ -194,7 +194,7 @@ impl Keeper {
         let opened = Instant::now();
         let mut sent = VecDeque::new();
         let mut due = Instant::now();
-        let mut answered = None;
+        let mut last_response_at = None;
         loop {
             tokio::select! {
                 response = stream.next() => match response {
@@ -202,9 +202,10 @@ impl Keeper {
                         let sent_at: Instant = sent.pop_front().expect("a response has a request");
                         self.confirm(sent_at, &response);
                         self.refusals.set(0);
-                        let is_late = self.stop_began(stream.place).is_some_and(|at| at.elapsed() > LINGER);
+                        let is_late =
+                            self.stop_began(stream.instance).is_some_and(|at| at.elapsed() > LINGER);
                         self.client.world.count("renewals late in a stop", usize::from(is_late));
-                        answered = Some(Instant::now());
+                        last_response_at = Some(Instant::now());
                         if self.gives_up && sent_at.elapsed() > RETRY && sent.is_empty() {
                             return false;
                         }
@@ -216,10 +217,14 @@ impl Keeper {
                         let request = pb::LeaseKeepAliveRequest { id: self.id };
                         self.client.check_end(&rpc::KEEP_ALIVE, &stream, &request, opened, Some(&status));
                         self.check_no_cycle(&status);
-                        if let Some(answered) = answered {
-                            self.client.check_learns_of_no_leader(stream.place, answered, &status);
+                        if let Some(last_response_at) = last_response_at {
+                            self.client.check_learns_of_no_leader(
+                                stream.instance,
+                                last_response_at,
+                                &status,
+                            );
                         }
-                        let machine = self.client.world.machines.get(stream.place.machine);
+                        let machine = self.client.world.machines.get(stream.instance.machine);
                         if let Some(machine) = machine.filter(|_| is(&status, Error::Stopped)) {
                             machine.renewals_ended_at.update(|at| at.or(Some(Instant::now())));
                         }
@@ -260,18 +265,22 @@ impl Keeper {
     /// A member without a quorum must not delay the login of a client that has other endpoints.
     fn check_login_was_not_kept(&self, began: Instant) {
         let liveness = &self.client.world.liveness;
-        let is_cut_off = liveness.sole(began).is_some_and(|it| {
-            matches!(it.fault, Fault::Isolate | Fault::Exile) && it.began + STEERING <= began
+        let is_cut_off = liveness.sole(began).is_some_and(|disturbance| {
+            matches!(disturbance.fault, Fault::Isolate | Fault::Exile)
+                && disturbance.began + STEERING <= began
         });
-        let is_owed =
+        let must_succeed =
             is_cut_off && self.client.endpoints.len() > 1 && !liveness.has_split_vote_since(began);
-        assert!(!is_owed || began.elapsed() < STEERING, "a member without a quorum keeps a login");
+        assert!(
+            !must_succeed || began.elapsed() < STEERING,
+            "a member without a quorum blocks a login"
+        );
     }
 
     /// With two endpoints, each login can reach the healthy member and each stream the isolated one, unless that member
     /// keeps the client disconnected for long enough. Only the clients of a scenario are regular enough for a limit.
     fn check_no_cycle(&self, status: &Status) {
-        if status.message() == REFUSED && self.client.world.settings.habits.is_some() {
+        if status.message() == REFUSED && self.client.world.settings.client_settings.is_some() {
             self.refusals.update(|count| count + 1);
             assert!(
                 self.refusals.get() <= REFUSALS_MAX,
@@ -284,12 +293,13 @@ impl Keeper {
     fn check_not_kept(&self, stream: &Stream, oldest: Option<Instant>) {
         let since = Instant::now() - 2 * RETRY - self.client.transit();
         let fault = self.client.world.liveness.lasting(since, STEERING);
-        let is_isolated = fault.is_some_and(|it| {
-            it.fault == Fault::Isolate && it.machine == Some(stream.place.machine)
+        let is_isolated = fault.is_some_and(|disturbance| {
+            disturbance.fault == Fault::Isolate
+                && disturbance.machine == Some(stream.instance.machine)
         });
         assert!(
             !(is_isolated && oldest.is_some_and(|sent| sent < since)),
-            "an isolated member keeps a renewal"
+            "an isolated member blocks a renewal"
         );
     }
 
@@ -300,41 +310,58 @@ impl Keeper {
         match reply.result {
             Ok(response) => {
                 self.confirm(sent, &response);
-                let is_stopping =
-                    reply.places.last().is_some_and(|at| self.stop_began(*at).is_some());
+                let is_stopping = reply
+                    .instances
+                    .last()
+                    .is_some_and(|instance| self.stop_began(*instance).is_some());
                 self.client.world.count("single renewals during a stop", usize::from(is_stopping));
                 sleep(self.interval).await;
             }
             Err(status) => {
                 let fault = self.client.world.liveness.sole(sent);
-                let is_graceful =
-                    fault.is_some_and(|it| it.fault == Fault::Stop) && !self.client.is_proxied();
-                assert!(!(is_graceful && is(&status, Error::Stopped)), "a stop fails a renewal");
+                let is_graceful = fault.is_some_and(|disturbance| disturbance.fault == Fault::Stop)
+                    && !self.client.is_proxied();
+                assert!(
+                    !(is_graceful && is(&status, Error::Stopped)),
+                    "a graceful shutdown fails a renewal"
+                );
                 sleep(RETRY).await;
             }
         }
     }
 
-    /// If the member at `place` is stopping, returns since when.
-    fn stop_began(&self, place: Place) -> Option<Instant> {
+    /// If the member at `instance` is stopping, returns since when.
+    fn stop_began(&self, instance: ServerInstance) -> Option<Instant> {
         let faults = self.client.world.liveness.since(Instant::now());
-        let is_current = |it: &&Disturbance| {
-            it.fault == Fault::Stop && it.machine == Some(place.machine) && it.ended.is_none()
+        let is_current = |disturbance: &&Disturbance| {
+            disturbance.fault == Fault::Stop
+                && disturbance.machine == Some(instance.machine)
+                && disturbance.ended.is_none()
         };
-        faults.iter().find(is_current).map(|it| it.began)
+        faults.iter().find(is_current).map(|disturbance| disturbance.began)
     }
 
     /// Few leases are left to expire right after a renewal, so this asks the leader's lessor, which counts whole seconds.
     fn check_leader_keeps(&self, end: Instant) {
-        let Some(api) =
-            self.client.world.machines.iter().find(|it| it.is_leader()).and_then(Machine::api)
+        let Some(api) = self
+            .client
+            .world
+            .machines
+            .iter()
+            .find(|machine| machine.is_leader())
+            .and_then(Machine::api)
         else {
             return;
         };
         let last_second = (api.member.lifecycle.now() + (end - Instant::now()))
             .saturating_sub(Duration::from_millis(1001));
         let lease = api.member.leases.lessor().time_to_live(self.id, last_second, false);
-        assert_ne!(lease.and_then(|it| it.remaining), Some(0), "a lease ends early: {:x}", self.id);
+        assert_ne!(
+            lease.and_then(|lease| lease.remaining),
+            Some(0),
+            "a lease ends early: {:x}",
+            self.id
+        );
     }
 
     fn confirm(&self, sent: Instant, response: &pb::LeaseKeepAliveResponse) {
@@ -350,7 +377,10 @@ impl Keeper {
             }
             self.client.world.count("renewals", 1);
         } else {
-            assert!(history.leases[&id].revoked.is_some(), "a live lease is reported gone: {id:x}");
+            assert!(
+                history.leases[&id].revoked.is_some(),
+                "a live lease is reported as expired: {id:x}"
+            );
         }
     }
 }

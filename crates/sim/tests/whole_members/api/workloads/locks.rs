@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use super::super::client::rpc::{self, Rpc};
-use super::super::client::{APP, Client, Place, Reply, is};
+use super::super::client::{APP, Client, Reply, ServerInstance, is};
 use super::super::history::History;
 use super::super::model::Span;
 use super::super::plan::{Fault, below, millis};
@@ -32,11 +32,11 @@ use crate::exemptions::Exemption;
 
 pub(super) const ELECTION: &str = "election";
 /// In a healthy cluster, a member reacts to a message within this time.
-const REACTION: Duration = Duration::from_millis(400);
+const REACTION_TIME: Duration = Duration::from_millis(400);
 /// A stopping member lets a Lock wait for at least this long.
 const STOP_GRACE: Duration = Duration::from_secs(4);
 /// For this long after the end of a run, a client repeats a release with its usual deadline.
-const PERSISTENCE: Duration = Duration::from_secs(30);
+const RELEASE_RETRY_PERIOD: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Contest {
@@ -59,7 +59,7 @@ struct Candidate {
 /// A call that ended without acquiring the lock.
 struct Loss {
     began: Instant,
-    places: Vec<Place>,
+    instances: Vec<ServerInstance>,
 }
 
 pub(super) async fn run(world: &Rc<World>, contest: Contest, rng: &mut Rng) {
@@ -88,16 +88,17 @@ async fn compete(world: &Rc<World>, contest: Contest, name: String, hold: Durati
     let lost_unlocks = Vec::new();
     let mut candidate =
         Candidate { client, contest, name, lease, key, lost_unlocks, has_lost_call: false };
-    let patience = rng.pick(&[None, Some(100), Some(1500), Some(6000)]).map(Duration::from_millis);
+    let timeout_max =
+        rng.pick(&[None, Some(100), Some(1500), Some(6000)]).map(Duration::from_millis);
     for _ in 0..rng.pick(&[4, 15, 15]) {
         if world.is_over() || session.is_revoked() {
             break;
         }
         // A call that repeats a lost one shares its key with it, so its cancellation matters most.
-        let is_unlucky = rng.chance(if candidate.has_lost_call { 70 } else { 30 });
-        let limit = patience.map(|limit| below(rng, limit));
-        let limit = limit.filter(|_| !(is_unlucky && candidate.has_lost_call));
-        match candidate.acquire(limit, is_unlucky).await {
+        let cancels_on_release = rng.chance(if candidate.has_lost_call { 70 } else { 30 });
+        let limit = timeout_max.map(|limit| below(rng, limit));
+        let limit = limit.filter(|_| !(cancels_on_release && candidate.has_lost_call));
+        match candidate.acquire(limit, cancels_on_release).await {
             Ok(won) => {
                 let hold = if rng.chance(15) { Duration::from_secs(12) } else { hold };
                 // What a fault has delayed takes effect when the fault ends.
@@ -105,8 +106,8 @@ async fn compete(world: &Rc<World>, contest: Contest, name: String, hold: Durati
                 let percent = if has_delayed { 80 } else { 15 };
                 let repair = world.liveness.repaired_at().filter(|_| rng.chance(percent));
                 world.count("wins with a shared key", usize::from(won.version > 1));
-                let outlast = repair.map(|at| at + 4 * REACTION - Instant::now());
-                candidate.hold(&won, outlast.unwrap_or_else(|| below(rng, hold)), rng).await;
+                let until_repaired = repair.map(|at| at + 4 * REACTION_TIME - Instant::now());
+                candidate.hold(&won, until_repaired.unwrap_or_else(|| below(rng, hold)), rng).await;
                 world.releasing.notify_waiters();
                 candidate.release(Some(&won)).await;
             }
@@ -127,7 +128,11 @@ async fn compete(world: &Rc<World>, contest: Contest, name: String, hold: Durati
 
 impl Candidate {
     /// Returns the key with which the call has won.
-    async fn acquire(&self, limit: Option<Duration>, is_unlucky: bool) -> Result<KeyValue, Loss> {
+    async fn acquire(
+        &self,
+        limit: Option<Duration>,
+        cancels_on_release: bool,
+    ) -> Result<KeyValue, Loss> {
         let world = &self.client.world;
         let began = Instant::now();
         let floor = world.history().seen;
@@ -135,31 +140,33 @@ impl Candidate {
         let lease = self.lease;
         // The worst moment to give up is just before the call's turn.
         let cancel = async {
-            sleep(REACTION).await;
-            if is_unlucky { world.releasing.notified().await } else { pending().await }
+            sleep(REACTION_TIME).await;
+            if cancels_on_release { world.releasing.notified().await } else { pending().await }
         };
-        let (header, places) = match self.contest {
+        let (header, instances) = match self.contest {
             Contest::Lock => {
                 let request = LockRequest { name, lease };
-                let Reply { result, places } =
+                let Reply { result, instances } =
                     self.client.call_until(&rpc::LOCK, &request, limit, cancel).await;
-                (result.map(|response: LockResponse| response.header), places)
+                (result.map(|response: LockResponse| response.header), instances)
             }
             Contest::Election => {
                 let request = CampaignRequest { name, lease, value: "candidate".into() };
-                let Reply { result, places } =
+                let Reply { result, instances } =
                     self.client.call_until(&rpc::CAMPAIGN, &request, limit, cancel).await;
-                (result.map(|response: CampaignResponse| response.header), places)
+                (result.map(|response: CampaignResponse| response.header), instances)
             }
         };
         let header = header.map_err(|status| {
-            self.check_survives_stop(began, &places, &status);
-            self.check_survives_snapshot(began, &places, &status);
-            Loss { began, places }
+            self.check_survives_stop(began, &instances, &status);
+            self.check_survives_snapshot(began, &instances, &status);
+            Loss { began, instances }
         })?;
         let history = &mut *world.history();
         let revision = history.observe(header, floor);
-        let won = history.get(&self.key, revision).expect("a winner has had its key");
+        let won = history
+            .get(&self.key, revision)
+            .expect("the winner's key exists at the response's revision");
         let turn = self.turn_of(history, &won);
         let is_in_time = |turn| history.deletion(&won).is_none_or(|deleted| turn < deleted);
         assert!(turn.is_some_and(is_in_time), "a call wins before its turn: {won:?}");
@@ -168,38 +175,48 @@ impl Candidate {
         Ok(won)
     }
 
-    fn check_survives_stop(&self, began: Instant, places: &[Place], status: &Status) {
+    fn check_survives_stop(&self, began: Instant, instances: &[ServerInstance], status: &Status) {
         let world = &self.client.world;
         let is_interrupted = status.code() == Code::Unavailable || is(status, Error::Stopped);
         // Enabling authentication ends the calls of anonymous clients.
-        if places.last().is_some_and(|place| world.enables_auth_since(*place, began)) {
+        if instances.last().is_some_and(|instance| world.enables_auth_since(*instance, began)) {
             return;
         }
-        let stop = world.liveness.sole(began).filter(|it| it.fault == Fault::Stop);
-        let is_in_grace =
-            stop.is_some_and(|it| began + REACTION < it.began && it.began.elapsed() < STOP_GRACE);
-        let is_spared = is_in_grace && self.contest == Contest::Lock;
-        assert!(!(is_interrupted && is_spared), "a stop fails a waiting Lock: {status}");
+        let stop =
+            world.liveness.sole(began).filter(|disturbance| disturbance.fault == Fault::Stop);
+        let is_in_grace = stop.is_some_and(|disturbance| {
+            began + REACTION_TIME < disturbance.began && disturbance.began.elapsed() < STOP_GRACE
+        });
+        let must_survive = is_in_grace && self.contest == Contest::Lock;
+        assert!(!(is_interrupted && must_survive), "a stop fails a waiting Lock: {status}");
     }
 
     /// A call that was waiting for its turn when a fault began has no pending proposal, so a snapshot must not end it.
-    fn check_survives_snapshot(&self, began: Instant, places: &[Place], status: &Status) {
+    fn check_survives_snapshot(
+        &self,
+        began: Instant,
+        instances: &[ServerInstance],
+        status: &Status,
+    ) {
         let world = &self.client.world;
-        let Some(place) = places.last().filter(|_| places.len() == 1) else { return };
-        let was_waiting =
-            world.liveness.sole(began).is_some_and(|it| began + self.time_to_queue() < it.began);
+        let Some(instance) = instances.last().filter(|_| instances.len() == 1) else { return };
+        let was_waiting = world
+            .liveness
+            .sole(began)
+            .is_some_and(|disturbance| began + self.time_to_queue() < disturbance.began);
         // A call puts its key again if another call has modified the key.
         let is_ended = was_waiting
             && !self.has_lost_call
-            && self.client.is_ended_by_snapshot(&rpc::LOCK, *place, status);
+            && self.client.is_ended_by_snapshot(&rpc::LOCK, *instance, status);
         assert!(!is_ended, "a snapshot ends a waiting call: {status}");
     }
 
-    /// Returns the revision at which `own` became the oldest key under the name.
-    fn turn_of(&self, history: &History, own: &KeyValue) -> Option<i64> {
-        let queue = history.range(&Span::prefix(&format!("{}/", self.name)), own.create_revision);
-        let mut older = queue.iter().filter(|kv| kv.create_revision < own.create_revision);
-        older.try_fold(own.create_revision, |turn, kv| Some(turn.max(history.deletion(kv)?)))
+    /// Returns the revision at which `own_key` became the oldest key under the name.
+    fn turn_of(&self, history: &History, own_key: &KeyValue) -> Option<i64> {
+        let queue =
+            history.range(&Span::prefix(&format!("{}/", self.name)), own_key.create_revision);
+        let mut older = queue.iter().filter(|kv| kv.create_revision < own_key.create_revision);
+        older.try_fold(own_key.create_revision, |turn, kv| Some(turn.max(history.deletion(kv)?)))
     }
 
     async fn hold(&mut self, won: &KeyValue, time: Duration, rng: &mut Rng) {
@@ -214,11 +231,12 @@ impl Candidate {
         sleep(until - Instant::now()).await;
         let history = world.history();
         let Some(deleted) = history.deletion(won) else { return };
-        let has_expired =
-            history.leases[&self.lease].revoked.is_some_and(|it| it.revision == deleted);
-        let is_excused =
+        let has_expired = history.leases[&self.lease]
+            .revoked
+            .is_some_and(|revocation| revocation.revision == deleted);
+        let is_exempt =
             has_expired || Exemption::LateUnlock.covers(self.take_late_unlock(&history, deleted));
-        assert!(is_excused, "a holder has lost its key: {:?}, revision {deleted}", won.key);
+        assert!(is_exempt, "a holder has lost its key: {:?}, revision {deleted}", won.key);
     }
 
     /// Whether an earlier Unlock, which was delayed on its way to a member, has made the revision `deleted`. Each Unlock
@@ -230,10 +248,12 @@ impl Candidate {
         }
         let delays = self.client.world.delays.borrow();
         let was_delayed = |call: &Range<Instant>| {
-            delays.iter().any(|delay| delay.start <= call.end + REACTION && call.start <= delay.end)
+            delays
+                .iter()
+                .any(|delay| delay.start <= call.end + REACTION_TIME && call.start <= delay.end)
         };
         let late = self.lost_unlocks.iter().position(was_delayed);
-        late.map(|at| self.lost_unlocks.remove(at)).is_some()
+        late.map(|index| self.lost_unlocks.remove(index)).is_some()
     }
 
     fn leader(&self, won: &KeyValue) -> LeaderKey {
@@ -262,12 +282,12 @@ impl Candidate {
             sleep(Duration::from_millis(50)).await;
         }
         let is_released = won.is_none_or(|won| self.client.world.history().deletion(won).is_some());
-        assert!(is_released, "a released key stays: {:?}", self.key);
+        assert!(is_released, "a released key is not deleted: {:?}", self.key);
     }
 
     /// A client with a short deadline cannot log in at a distant follower, so it eventually drops that deadline.
     async fn call_to_release(&self, rpc: &Rpc, request: &impl Message) -> Result<(), Status> {
-        if self.client.world.ends_at.get().elapsed() < PERSISTENCE {
+        if self.client.world.ends_at.get().elapsed() < RELEASE_RETRY_PERIOD {
             self.client.call(rpc, request).await
         } else {
             self.client.call_within(rpc, request, None).await.result
@@ -278,20 +298,20 @@ impl Candidate {
     async fn expect_cleanup(&self, loss: &Loss) {
         let world = &self.client.world;
         let left_at = Instant::now();
-        let Some((own, place)) = self.key_known_to_member(loss) else { return };
+        let Some((own_key, instance)) = self.key_known_to_member(loss) else { return };
         world.count("abandoned keys", 1);
         loop {
-            sleep(REACTION).await;
+            sleep(REACTION_TIME).await;
             let history = world.history();
-            let machine = world.machines.get(place.machine);
-            let has_exited = machine.is_some_and(|machine| machine.exits.get() != place.process);
-            let turn = self.turn_of(&history, &own);
-            if let Some(deleted) = history.deletion(&own) {
+            let machine = world.machines.get(instance.machine);
+            let has_exited = machine.is_some_and(|machine| machine.exits.get() != instance.process);
+            let turn = self.turn_of(&history, &own_key);
+            if let Some(deleted) = history.deletion(&own_key) {
                 let is_next =
                     turn.is_some_and(|turn| left_at < history.time_of(turn) && turn < deleted);
                 world.count(
                     "repeated calls abandoned at their turn",
-                    usize::from(is_next && own.version > 1),
+                    usize::from(is_next && own_key.version > 1),
                 );
                 return;
             }
@@ -301,16 +321,20 @@ impl Candidate {
             let turn_at = turn.map(|turn| history.time_of(turn));
             let is_undisturbed = world.is_healthy_since(self.exposed_since(loss, left_at));
             // After a fault, a member deletes a key only while an older one exists.
-            let must_go = match turn_at {
+            let must_be_deleted = match turn_at {
                 Some(turn_at) => is_undisturbed && turn_at > left_at + self.client.transit(),
                 None => true,
             };
-            if Exemption::AbandonedKeyStays.covers(!must_go) {
+            if Exemption::AbandonedKeyStays.covers(!must_be_deleted) {
                 return;
             }
             let is_overdue =
-                left_at.elapsed() > 3 * REACTION && world.is_healthy_since(Instant::now());
-            assert!(!is_overdue, "an abandoned key stays: {:?}, m{}", own.key, place.machine);
+                left_at.elapsed() > 3 * REACTION_TIME && world.is_healthy_since(Instant::now());
+            assert!(
+                !is_overdue,
+                "an abandoned key is not deleted: {:?}, m{}",
+                own_key.key, instance.machine
+            );
         }
     }
 
@@ -319,31 +343,31 @@ impl Candidate {
     fn time_to_queue(&self) -> Duration {
         let settings = &self.client.world.settings;
         let latency = if settings.size > 1 { settings.peer_latency } else { Duration::ZERO };
-        REACTION.max(16 * latency)
+        REACTION_TIME.max(16 * latency)
     }
 
     /// The time from which a fault can affect the cleanup of a call. A single member has no peer at which an earlier
     /// attempt could still run, so only the end of the call matters.
     fn exposed_since(&self, loss: &Loss, left_at: Instant) -> Instant {
-        if self.client.world.machines.len() == 1 { left_at - REACTION } else { loss.began }
+        if self.client.world.machines.len() == 1 { left_at - REACTION_TIME } else { loss.began }
     }
 
     /// Returns the key of a failed call, provided that no other call uses the key and the call's member applied its
     /// creation in time.
-    fn key_known_to_member(&self, loss: &Loss) -> Option<(KeyValue, Place)> {
+    fn key_known_to_member(&self, loss: &Loss) -> Option<(KeyValue, ServerInstance)> {
         let history = self.client.world.history();
-        let place = *loss.places.last()?;
-        let own = history.get(&self.key, history.revision())?;
+        let instance = *loss.instances.last()?;
+        let own_key = history.get(&self.key, history.revision())?;
         // Without faults, a call that has waited for a while is the only one that uses the key.
         let since = self.exposed_since(loss, Instant::now());
         if loss.began.elapsed() >= self.time_to_queue() && self.client.world.is_healthy_since(since)
         {
-            return Some((own, place));
+            return Some((own_key, instance));
         }
-        let applied_at = history.applied_at(place.machine, own.create_revision)?;
+        let applied_at = history.applied_at(instance.machine, own_key.create_revision)?;
         let is_known = loss.began <= applied_at
             && applied_at < loss.began + Duration::from_secs(5)
             && applied_at.elapsed() > Duration::from_millis(50);
-        (is_known && own.version == 1 && !self.has_lost_call).then_some((own, place))
+        (is_known && own_key.version == 1 && !self.has_lost_call).then_some((own_key, instance))
     }
 }

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use tonic::Code;
 
 use super::super::client::{Client, ROOT, is, rpc};
-use super::super::machine::{Machine, Standing, initial};
+use super::super::machine::{Machine, Membership, initial};
 use super::super::plan::{Fault, below};
 use super::super::world::World;
 
@@ -50,12 +50,12 @@ pub(super) async fn add_learner(world: &Rc<World>, rng: &mut Rng) {
 }
 
 /// Returns when the voter is gone again.
-pub(in super::super) async fn add_voter(world: &Rc<World>, time: Duration, rng: &mut Rng) {
+pub(in super::super) async fn add_voter(world: &Rc<World>, duration: Duration, rng: &mut Rng) {
     let client = &Client::any(world, ROOT, rng);
     if let Some(id) = add(client, VOTER_URL, false, rng).await {
         make_mistakes(client, id, rng).await;
     }
-    sleep(time).await;
+    sleep(duration).await;
     loop {
         remove(client, VOTER_URL).await;
         // An addition without a response can take effect until a request timeout has passed.
@@ -70,18 +70,18 @@ pub(in super::super) async fn add_voter(world: &Rc<World>, time: Duration, rng: 
 pub(in super::super) async fn replace(world: &Rc<World>, machine: &Machine, rng: &mut Rng) {
     let url = &machine.peer_url;
     let client = &Client::at(world, ROOT, (machine.number + 1) % world.machines.len(), rng);
-    machine.standing.set(Standing::Leaving);
+    machine.membership.set(Membership::Leaving);
     remove(client, url).await;
     sleep(below(rng, Duration::from_secs(2))).await;
-    machine.standing.set(Standing::Removed);
+    machine.membership.set(Membership::Removed);
     machine.kill(Loss::Process);
     sleep(PAUSE).await;
-    let aside = format!("/removed{}", world.count("removed members", 1));
+    let backup_path = format!("/removed{}", world.count("removed members", 1));
     machine
         .disk()
-        .rename(&world.settings.config.data_dir, Path::new(&aside))
+        .rename(&world.settings.config.data_dir, Path::new(&backup_path))
         .expect("a data directory");
-    machine.disk().sync_dir(Path::new("/")).expect("a working disk");
+    machine.disk().sync_dir(Path::new("/")).expect("the disk has no fault");
     while find(client, url).await.is_none() {
         add(client, url, rng.chance(60), rng).await;
         sleep(PAUSE).await;
@@ -98,16 +98,16 @@ pub(in super::super) async fn replace(world: &Rc<World>, machine: &Machine, rng:
         };
         machine.config.borrow_mut().initial_cluster = members.iter().map(initial).collect();
         machine.config.borrow_mut().initial_cluster_state = ClusterState::Existing;
-        machine.standing.set(Standing::Joining);
-        let own = members
+        machine.membership.set(Membership::Joining);
+        let added = members
             .iter()
             .find(|member| member.peer_ur_ls == [url.as_str()])
-            .expect("it was added");
-        if own.is_learner {
-            promote(client, own.id, rng).await;
+            .expect("the added member is listed");
+        if added.is_learner {
+            promote(client, added.id, rng).await;
         } else if machine.api().is_some_and(|api| api.member.lifecycle.is_published()) {
             world.count("replaced members", 1);
-            return machine.standing.set(Standing::Member);
+            return machine.membership.set(Membership::Member);
         }
         sleep(PAUSE).await;
     }

@@ -16,7 +16,7 @@ use super::super::world::World;
 use super::locks::ELECTION;
 
 /// In a healthy cluster, an observer learns of a change within this time.
-const PROMPT: Duration = Duration::from_secs(1);
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(world: &Rc<World>, rng: &mut Rng) {
     let client = Client::grpc(world, APP, rng);
@@ -24,7 +24,7 @@ pub(super) async fn run(world: &Rc<World>, rng: &mut Rng) {
         let mut stream = client.open(&rpc::OBSERVE).await;
         stream.send(&LeaderRequest { name: ELECTION.into() }, true);
         follow(&client, stream).await;
-        sleep(PROMPT).await;
+        sleep(RESPONSE_TIME_MAX).await;
     }
 }
 
@@ -35,14 +35,14 @@ async fn follow(client: &Client, mut stream: Stream) {
     while !world.is_over() {
         let began = Instant::now();
         let before = world.history().revision();
-        let next = timeout(PROMPT, stream.next::<LeaderResponse>()).await;
+        let next = timeout(RESPONSE_TIME_MAX, stream.next::<LeaderResponse>()).await;
         match next {
             Ok(Ok(Some(response))) => {
                 let history = &mut *world.history();
                 let revision = history.observe(response.header, 0);
                 let kv = response.kv.expect("a leader has a key");
                 let has_led = (kv.mod_revision..=revision)
-                    .any(|at| leader(history, at).as_ref() == Some(&kv));
+                    .any(|past_revision| leader(history, past_revision).as_ref() == Some(&kv));
                 assert!(has_led, "an observer gets a value that no leader had: {kv:?}");
                 world.count("observed leaders", 1);
                 let is_older = last.is_some_and(|last| kv.mod_revision < last.mod_revision);

@@ -94,15 +94,18 @@ impl Watcher {
             let expected = history.get(key, revision - 1).filter(|_| self.wants_previous);
             let previous = event.prev_kv.take();
             let is_compacted = previous.is_none() && revision <= history.compacted();
-            let is_right =
+            let is_expected =
                 previous == expected || Exemption::CompactedPreviousValue.covers(is_compacted);
-            assert!(is_right, "a previous value is wrong: {revision}");
+            assert!(is_expected, "a previous value is wrong: {revision}");
         }
         let last = events.last().map_or(0, revision_of);
         let expected = history.events(&self.span, self.next, last);
         let [got, wanted] =
-            [&events, &expected].map(|it| Vec::from_iter(it.iter().map(revision_of)));
-        assert!(events == expected, "a watch gets other events: {got:?} for {wanted:?}");
+            [&events, &expected].map(|list| Vec::from_iter(list.iter().map(revision_of)));
+        assert!(
+            events == expected,
+            "a watch receives wrong events: got {got:?}, expected {wanted:?}"
+        );
         self.next = last + 1;
     }
 }

@@ -23,7 +23,7 @@ use crate::exemptions::Exemption;
 /// Nobody writes the keys with this prefix.
 const QUIET: &str = "q/";
 /// In a healthy cluster, an event or a requested progress notification reaches a waiting client within this time.
-const PROMPT: Duration = Duration::from_secs(3);
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(3);
 /// How often a stubborn client repeats a compacted watch. Each cancellation waits for the next tenth of a second.
 const REPETITIONS: usize = 6;
 /// The proxy requests progress at least this often.
@@ -47,7 +47,7 @@ struct Follower<'a> {
     fragments: Option<pb::WatchResponse>,
     /// When the client has sent the first progress request that is still unanswered.
     asked_at: Option<Instant>,
-    is_stubborn: bool,
+    retries_compacted: bool,
     /// Whether the client also cancels a watcher that the server has canceled. Until it does, a member answers no progress
     /// request on the stream, as in etcd. The proxy answers anyway.
     confirms_cancellations: bool,
@@ -65,7 +65,7 @@ enum End {
 
 /// What a client does besides reading its stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Temper {
+enum Behavior {
     Passive,
     /// It may pause, request progress, replace watchers and leave.
     Any,
@@ -88,17 +88,22 @@ pub(super) async fn run(client: &Client, rng: &mut Rng) {
         Watcher::new(rng.pick(prefixes), subject, wants_progress, seen, rng)
     };
     let watchers = (0..count).map(watcher).collect();
-    keep_watching(client, watchers, Temper::Any, rng).await;
+    keep_watching(client, watchers, Behavior::Any, rng).await;
 }
 
 /// Watches unchanging keys from the current revision, and only reads. Most watches of real programs are like this.
 pub(super) async fn run_quiet(client: &Client, rng: &mut Rng) {
     let mut watcher = Watcher::new(QUIET, rng.next_u64(), false, 0, rng);
     watcher.next = 0;
-    keep_watching(client, vec![watcher], Temper::Passive, rng).await;
+    keep_watching(client, vec![watcher], Behavior::Passive, rng).await;
 }
 
-async fn keep_watching(client: &Client, mut watchers: Vec<Watcher>, temper: Temper, rng: &mut Rng) {
+async fn keep_watching(
+    client: &Client,
+    mut watchers: Vec<Watcher>,
+    behavior: Behavior,
+    rng: &mut Rng,
+) {
     let world = &client.world;
     let mut is_retry = false;
     loop {
@@ -106,7 +111,7 @@ async fn keep_watching(client: &Client, mut watchers: Vec<Watcher>, temper: Temp
             true => client.reopen(&rpc::WATCH).await,
             false => client.open(&rpc::WATCH).await,
         };
-        let end = Follower::new(client, stream, &mut watchers, rng).follow(temper, rng).await;
+        let end = Follower::new(client, stream, &mut watchers, rng).follow(behavior, rng).await;
         // The guest may never get its rights back.
         if end == End::Finish || client.user == GUEST && world.is_over() {
             return;
@@ -124,7 +129,7 @@ impl<'a> Follower<'a> {
             client,
             stream,
             // Through the proxy, each repetition may reach another member.
-            is_stubborn: watchers.len() == 1 && !client.is_proxied() && rng.chance(30),
+            retries_compacted: watchers.len() == 1 && !client.is_proxied() && rng.chance(30),
             confirms_cancellations: !client.is_proxied() || rng.chance(30),
             watchers,
             opened: Instant::now(),
@@ -135,7 +140,7 @@ impl<'a> Follower<'a> {
             asked_at: None,
             repetitions: Vec::new(),
         };
-        (0..follower.watchers.len()).for_each(|at| follower.create(at));
+        (0..follower.watchers.len()).for_each(|index| follower.create(index));
         follower
     }
 
@@ -143,40 +148,40 @@ impl<'a> Follower<'a> {
         self.stream.send(&pb::WatchRequest { request_union: Some(request) }, false);
     }
 
-    fn create(&mut self, at: usize) {
+    fn create(&mut self, index: usize) {
         self.last_id += 1;
         self.asked_at = None;
-        self.watchers[at].id = self.last_id;
-        self.watchers[at].created = None;
-        self.send(RequestUnion::CreateRequest(self.watchers[at].request()));
+        self.watchers[index].id = self.last_id;
+        self.watchers[index].created = None;
+        self.send(RequestUnion::CreateRequest(self.watchers[index].request()));
     }
 
     /// Cancels a watcher, and resumes it on the same stream.
-    fn replace(&mut self, at: usize) {
-        let watch_id = self.watchers[at].id;
+    fn replace(&mut self, index: usize) {
+        let watch_id = self.watchers[index].id;
         self.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
-        self.create(at);
+        self.create(index);
     }
 
-    async fn follow(mut self, temper: Temper, rng: &mut Rng) -> End {
+    async fn follow(mut self, behavior: Behavior, rng: &mut Rng) -> End {
         let world = &self.client.world;
-        let mut percent = |choices| if temper == Temper::Any { rng.pick(choices) } else { 0 };
-        let slowness = percent(&[0, 0, 10]);
-        let curiosity = percent(&[0, 0, 10, 50]);
-        let restlessness = percent(&[0, 0, 1, 3]);
-        self.is_half_closed = curiosity == 0 && rng.chance(20);
+        let mut percent = |choices| if behavior == Behavior::Any { rng.pick(choices) } else { 0 };
+        let pause_percent = percent(&[0, 0, 10]);
+        let progress_percent = percent(&[0, 0, 10, 50]);
+        let restart_percent = percent(&[0, 0, 1, 3]);
+        self.is_half_closed = progress_percent == 0 && rng.chance(20);
         if self.is_half_closed {
             self.stream.half_close();
         }
         let mut waits_since = Instant::now();
         loop {
-            if rng.chance(curiosity) {
+            if rng.chance(progress_percent) {
                 self.request_progress();
                 if !world.is_over() {
                     sleep(below(rng, Duration::from_millis(300))).await;
                 }
             }
-            if !world.is_over() && rng.chance(slowness) {
+            if !world.is_over() && rng.chance(pause_percent) {
                 sleep(below(rng, Duration::from_secs(5))).await;
                 waits_since = Instant::now();
             }
@@ -190,12 +195,13 @@ impl<'a> Follower<'a> {
                 Ok(Err(status)) => return self.on_error(&status),
                 Err(_) => self.check_nothing_overdue(waits_since.max(self.stream.received_at)),
             }
-            let is_complete =
-                |it: &Watcher| it.created.is_some() && it.missing(&world.history()).is_none();
+            let is_complete = |watcher: &Watcher| {
+                watcher.created.is_some() && watcher.missing(&world.history()).is_none()
+            };
             if world.is_over() && self.watchers.iter().all(is_complete) {
                 return End::Finish;
             }
-            if rng.chance(restlessness) {
+            if rng.chance(restart_percent) {
                 match rng.below(6) {
                     0 => {
                         self.client.vanish();
@@ -212,12 +218,12 @@ impl<'a> Follower<'a> {
     fn request_progress(&mut self) {
         self.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
         let history = self.client.world.history();
-        let applied_everywhere = history.revision_at(Instant::now() - PROMPT / 3);
-        let has_settled = |created: Creation| created.at.elapsed() > PROMPT / 3;
-        let is_current = |it: &Watcher| {
-            it.created.is_some_and(has_settled)
-                && it.next <= applied_everywhere
-                && it.missing(&history).is_none()
+        let applied_everywhere = history.revision_at(Instant::now() - RESPONSE_TIME_MAX / 3);
+        let has_settled = |created: Creation| created.at.elapsed() > RESPONSE_TIME_MAX / 3;
+        let is_current = |watcher: &Watcher| {
+            watcher.created.is_some_and(has_settled)
+                && watcher.next <= applied_everywhere
+                && watcher.missing(&history).is_none()
         };
         if self.watchers.iter().all(is_current) {
             self.asked_at.get_or_insert_with(Instant::now);
@@ -230,19 +236,22 @@ impl<'a> Follower<'a> {
         client.log(format_args!("loses its watch: {}", status.message()));
         client.check_end(&rpc::WATCH, &self.stream, &(), opened, Some(status));
         // Enabling authentication ends all streams, and the proxy ends a stream if it cannot resume a watcher.
-        let may_lack_rights = world.enables_auth_since(self.stream.place, opened)
+        let may_lack_rights = world.enables_auth_since(self.stream.instance, opened)
             || client.user == GUEST && client.is_proxied();
         let can_move = self.watchers.iter().all(|watcher| watcher.wants_progress);
         let is_retried = status.message() == REFUSED || is(status, Error::NoLeader);
         let is_lost = client.is_steered_since(opened, can_move) && !is_retried && !may_lack_rights;
         assert!(!is_lost, "a watch does not reach the working members: {status}");
-        let is_quiet = |it: &Watcher| it.created.is_some() && !it.wants_progress;
+        let is_quiet = |watcher: &Watcher| watcher.created.is_some() && !watcher.wants_progress;
         let is_moved = is(status, Error::Redirect) && self.watchers.iter().any(is_quiet);
         assert!(
             !is_moved || client.is_proxied(),
             "a watch without progress notifications is redirected"
         );
-        let is_isolated = world.liveness.sole(opened).is_some_and(|it| it.fault == Fault::Isolate);
+        let is_isolated = world
+            .liveness
+            .sole(opened)
+            .is_some_and(|disturbance| disturbance.fault == Fault::Isolate);
         let is_redirected = is(status, Error::Redirect) && can_move && client.endpoints.len() > 1;
         world.count(
             "watches moved from an isolated member",
@@ -254,19 +263,19 @@ impl<'a> Follower<'a> {
     /// Called while nothing has arrived since `silent_since`.
     fn check_nothing_overdue(&self, silent_since: Instant) {
         let world = &self.client.world;
-        let since = Instant::now() - PROMPT;
+        let since = Instant::now() - RESPONSE_TIME_MAX;
         if since < silent_since {
             return;
         }
         let can_move = self.watchers.iter().all(|watcher| watcher.wants_progress);
-        let is_owed = world.is_healthy_since(since)
-            || world.liveness.spares(self.stream.place.machine, since)
+        let must_deliver = world.is_healthy_since(since)
+            || world.liveness.spares(self.stream.instance.machine, since)
             || self.client.is_steered_since(since, can_move);
         let history = world.history();
         for revision in self.watchers.iter().filter_map(|watcher| watcher.missing(&history)) {
             assert!(
-                !is_owed || since < history.time_of(revision),
-                "a watch is silent: revision {revision}"
+                !must_deliver || since < history.time_of(revision),
+                "a watch event is overdue: revision {revision}"
             );
         }
         let is_unanswered =
@@ -299,13 +308,13 @@ impl<'a> Follower<'a> {
             return true;
         }
         assert!(watch_id <= self.last_id, "a response is for an unknown watcher: {watch_id}");
-        let Some(at) = self.watchers.iter().position(|watcher| watcher.id == watch_id) else {
+        let Some(index) = self.watchers.iter().position(|watcher| watcher.id == watch_id) else {
             return true;
         };
         if canceled {
-            return self.on_compacted(history, at, compact_revision);
+            return self.on_compacted(history, index, compact_revision);
         }
-        let watcher = &mut self.watchers[at];
+        let watcher = &mut self.watchers[index];
         if created {
             watcher.on_created(revision);
             return true;
@@ -342,8 +351,11 @@ impl<'a> Follower<'a> {
 
     fn check_denial(&self, response: &pb::WatchResponse) {
         let first = &self.watchers[0].span;
-        let alike = self.watchers.iter().filter(|it| it.created.is_some() && it.span == *first);
-        let is_shared = self.client.is_proxied() && alike.count() > 1;
+        let same_span = self
+            .watchers
+            .iter()
+            .filter(|watcher| watcher.created.is_some() && watcher.span == *first);
+        let is_shared = self.client.is_proxied() && same_span.count() > 1;
         self.client.world.count("shared watches denied", usize::from(is_shared));
         let reason = &response.cancel_reason;
         // A watch needs the rights of a Range from its member's own state.
@@ -356,16 +368,16 @@ impl<'a> Follower<'a> {
         assert!(is_noticed, "Python's client misses the cancellation of a watch");
     }
 
-    fn on_compacted(&mut self, history: &History, at: usize, compacted: i64) -> bool {
+    fn on_compacted(&mut self, history: &History, index: usize, compacted: i64) -> bool {
         self.client.log(format_args!("is canceled after {} bytes", self.received_bytes));
-        let needed = self.first_needed(history, &self.watchers[at], compacted);
-        let is_true = needed < compacted && compacted <= history.compacted();
+        let needed = self.first_needed(history, &self.watchers[index], compacted);
+        let is_justified = needed < compacted && compacted <= history.compacted();
         assert!(
-            is_true,
-            "a watch is canceled for a compaction that spares it: {compacted}, from {needed}"
+            is_justified,
+            "a watch is canceled by an unrelated compaction: {compacted}, from {needed}"
         );
         self.client.world.count("compacted watches", 1);
-        if self.is_stubborn && self.repetitions.len() < REPETITIONS {
+        if self.retries_compacted && self.repetitions.len() < REPETITIONS {
             self.repetitions.push(Instant::now());
         } else {
             let spins = self
@@ -373,15 +385,15 @@ impl<'a> Follower<'a> {
                 .first()
                 .is_some_and(|first| first.elapsed() < Duration::from_millis(200));
             assert!(!spins, "a client that repeats a compacted watch is not slowed down");
-            self.watchers[at].next = compacted;
+            self.watchers[index].next = compacted;
         }
         if self.is_half_closed {
             return false;
         }
         if self.confirms_cancellations {
-            self.replace(at);
+            self.replace(index);
         } else {
-            self.create(at);
+            self.create(index);
         }
         true
     }
@@ -398,7 +410,7 @@ impl<'a> Follower<'a> {
                 return queued;
             }
             // As in etcd, a snapshot lacks the events that its sender has compacted.
-            let installed = world.machines[self.stream.place.machine].snapshot_at.get();
+            let installed = world.machines[self.stream.instance.machine].snapshot_at.get();
             let compacted_at = |at| history.model.states_since(history.index_at(at))[0].compacted;
             let lacks_events =
                 installed.is_some_and(|at| self.opened <= at && compacted <= compacted_at(at));
@@ -411,8 +423,10 @@ impl<'a> Follower<'a> {
         }
         // The proxy resumes at the last revision that it knows the watcher to have reached.
         let has_choice = world.settings.proxy.is_some_and(|proxy| proxy.endpoints > 1);
-        let are_synced = self.watchers.iter().all(|it| {
-            it.created.is_some_and(|it| it.is_synced && it.at <= created.at + PROMPT / 3)
+        let are_synced = self.watchers.iter().all(|watcher| {
+            watcher.created.is_some_and(|creation| {
+                creation.is_synced && creation.at <= created.at + RESPONSE_TIME_MAX / 3
+            })
         });
         // Enabling authentication also ends streams, and the proxy cannot request progress before that.
         let only_faults_end_streams = world.settings.auth != Auth::Later
@@ -423,8 +437,10 @@ impl<'a> Follower<'a> {
         let is_predictable = has_choice && are_synced && only_faults_end_streams;
         let fault = world.liveness.sole(created.at).filter(|_| is_predictable);
         // An isolated member can still report its progress.
-        let known_at = fault
-            .map(|it| it.began - if it.fault == Fault::Isolate { PROMPT / 3 } else { REFRESH });
+        let known_at = fault.map(|disturbance| {
+            disturbance.began
+                - if disturbance.fault == Fault::Isolate { RESPONSE_TIME_MAX / 3 } else { REFRESH }
+        });
         let known = known_at.filter(|at| created.at < *at).map_or(0, |at| history.revision_at(at));
         let delivered = watcher.missing(history).map_or(known, |missing| known.min(missing - 1));
         delivered.max(watcher.next - 1)
