@@ -31,7 +31,7 @@ pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
     let pruned = with_backup(args, async |backup| prune(&backup, keep, is_dry_run).await)?;
     let Pruned { bases, objects: names, bytes } = pruned;
     let objects = names.len();
-    let sum = format!("{objects} objects totalling {bytes} bytes, of which {bases} are bases\n");
+    let sum = format!("{objects} objects totalling {bytes} bytes, which include {bases} bases\n");
     Ok(match (is_json, is_dry_run) {
         (true, true) => format!(
             "{}\n",
