@@ -58,7 +58,7 @@ pub async fn open_when_ready(frontend: &Frontend, is_restart: bool) {
         // learn that as early as they usually do, so that they can renew their leases elsewhere.
         tokio::select! {
             biased;
-            () = member.raft.until_leader_is_not(None) => {}
+            () = member.raft.wait_for_leader_other_than(None) => {}
             _ = lifecycle.wait_for(Phase::lacks_quorum) => {}
             () = tokio::time::sleep(member.config.request_timeout()) => {}
         }

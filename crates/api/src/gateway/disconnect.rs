@@ -49,7 +49,7 @@ pub(super) async fn run_write<T>(
     if is_delayed {
         tokio::time::sleep(EOF_WAIT).await;
     }
-    let mut leader_changed = pin!(raft.until_leader_is_not(leader));
+    let mut leader_changed = pin!(raft.wait_for_leader_other_than(leader));
     // No waker is needed, because the task that reads the EOF also polls the call.
     let abandoned = poll_fn(|cx| {
         if !has_client_closed() {

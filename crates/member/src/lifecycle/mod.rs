@@ -137,7 +137,7 @@ impl Lifecycle {
     }
 
     /// Waits until this unpublished member becomes visible and is then hidden again.
-    pub async fn hides_again(&self) {
+    pub async fn wait_until_hidden_again(&self) {
         self.wait_for_visibility(true).await;
         self.wait_for_visibility(false).await;
     }

@@ -124,11 +124,11 @@ impl Redirects {
         }
         // Boxed to keep idle connections small.
         Box::pin(async {
-            let hides_again =
-                |api: Arc<Api>| async move { api.member.lifecycle.hides_again().await };
+            let wait_until_hidden_again =
+                |api: Arc<Api>| async move { api.member.lifecycle.wait_until_hidden_again().await };
             tokio::select! {
                 () = self.closing() => {}
-                Ok(()) = frontend.across_restarts(hides_again) => self.close(),
+                Ok(()) = frontend.across_restarts(wait_until_hidden_again) => self.close(),
             }
         })
         .await;

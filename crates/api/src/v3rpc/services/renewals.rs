@@ -271,7 +271,7 @@ async fn remove_refused(
         let caught_up = tokio::select! {
             biased;
             caught_up = member.reads.wait_for_linearizable_read() => caught_up,
-            () = member.raft.until_leader_is_not(member.raft.leader()) => Ok(()),
+            () = member.raft.wait_for_leader_other_than(member.raft.leader()) => Ok(()),
         };
         refused = match caught_up {
             Ok(()) => first_refused(&member.authorizer, credentials, ids)?,

@@ -143,7 +143,7 @@ impl RaftHandle {
     }
 
     /// Waits until the leader differs from `former`. With `None`, this waits until there is a leader.
-    pub async fn until_leader_is_not(&self, former: Option<MemberId>) {
+    pub async fn wait_for_leader_other_than(&self, former: Option<MemberId>) {
         loop {
             let changed = self.leader_changed.notified();
             if self.leader() != former {
