@@ -26,21 +26,21 @@ import (
 func TestRevokedPermissionCancelsWatch(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		a := nobody(c)
-		watch := func(as asker) *Stream {
-			s := c.OpenWatch(as.context())
+		watch := func(user asker) *Stream {
+			s := c.OpenWatch(user.context())
 			s.Create("created", &pb.WatchCreateRequest{Key: []byte("k"), RangeEnd: []byte("l")})
 			return s
 		}
 		root := a.enable()
 		// after notes whether the watch gets the next value, and checks that etched does as it should.
-		after := func(change string, s *Stream, reason string) {
+		expectAfter := func(change string, s *Stream, reason string) {
 			done(root, "put", c.KV.Put, &pb.PutRequest{Key: []byte("k"), Value: []byte(change)})
-			answer := s.Take(change)
-			c.Notef("after "+change, "canceled: %v", answer.Canceled)
-			require.Equal(c, reason != "" && !c.Server.Real(), answer.Canceled, change)
-			if answer.Canceled {
-				require.Empty(c, answer.Events)
-				require.Equal(c, reason, answer.CancelReason)
+			response := s.Take(change)
+			c.Notef("after "+change, "canceled: %v", response.Canceled)
+			require.Equal(c, reason != "" && !c.Server.Real(), response.Canceled, change)
+			if response.Canceled {
+				require.Empty(c, response.Events)
+				require.Equal(c, reason, response.CancelReason)
 			}
 			s.End()
 		}
@@ -53,35 +53,35 @@ func TestRevokedPermissionCancelsWatch(t *testing.T) {
 		}
 		s := user("a")
 		done(root, "change", a.auth.UserDelete, &pb.AuthUserDeleteRequest{Name: "a"})
-		after("the user is deleted", s, denied)
+		expectAfter("the user is deleted", s, denied)
 		s = user("b")
 		done(root, "change", a.auth.UserRevokeRole, &pb.AuthUserRevokeRoleRequest{Name: "b", Role: "b"})
-		after("the role is revoked", s, denied)
+		expectAfter("the role is revoked", s, denied)
 		s = user("c")
 		done(root, "change", a.auth.RoleDelete, &pb.AuthRoleDeleteRequest{Role: "c"})
-		after("the role is deleted", s, denied)
+		expectAfter("the role is deleted", s, denied)
 		s = user("d")
 		root.permit("d", read, "k2", "")
 		done(root, "change", a.auth.RoleRevokePermission, &pb.AuthRoleRevokePermissionRequest{Role: "d", Key: []byte("k"), RangeEnd: []byte("l")})
-		after("a part of the range is revoked", s, denied)
+		expectAfter("a part of the range is revoked", s, denied)
 		s = user("e")
 		root.permit("e", authpb.Permission_WRITE, "k", "l")
-		after("reading is replaced by writing", s, denied)
+		expectAfter("reading is replaced by writing", s, denied)
 		for _, edit := range [][2]string{{"widened", "m"}, {"narrowed", "k2"}} {
 			name, end := edit[0], edit[1]
 			s = user(name)
 			done(root, "change", a.auth.RoleRevokePermission, &pb.AuthRoleRevokePermissionRequest{Role: name, Key: []byte("k"), RangeEnd: []byte("l")})
 			root.permit(name, read, "k", end)
-			after("the role is "+name, s, "")
+			expectAfter("the role is "+name, s, "")
 		}
 		s = user("g")
 		done(root, "change", a.auth.UserDelete, &pb.AuthUserDeleteRequest{Name: "g"})
 		root.addUser("g", "g")
-		after("another user has got the name", s, denied)
+		expectAfter("another user has got the name", s, denied)
 		s = user("f")
 		done(root, "change", a.auth.UserChangePassword, &pb.AuthUserChangePasswordRequest{Name: "f", Password: "new"})
 		done(root, "change", a.auth.UserDelete, &pb.AuthUserDeleteRequest{Name: "e"})
-		after("the token has ended, and another user is deleted", s, "")
+		expectAfter("the token has ended, and another user is deleted", s, "")
 	}, cheap...)
 }
 
@@ -146,15 +146,15 @@ func TestEnablingAuthEndsOnlyUnauthenticatedWatches(t *testing.T) {
 	require.NoError(t, err)
 	_, err = anonymous.UserGrantRole(ctx, "root", "root")
 	require.NoError(t, err)
-	ending, lasting := anonymous.Watch(ctx, "k", clientv3.WithCreatedNotify()), root.Watch(ctx, "k", clientv3.WithCreatedNotify())
-	require.True(t, (<-ending).Created && (<-lasting).Created)
+	anonymousWatch, rootWatch := anonymous.Watch(ctx, "k", clientv3.WithCreatedNotify()), root.Watch(ctx, "k", clientv3.WithCreatedNotify())
+	require.True(t, (<-anonymousWatch).Created && (<-rootWatch).Created)
 	_, err = anonymous.AuthEnable(ctx)
 	require.NoError(t, err)
 	_, err = root.Put(ctx, "k", "v")
 	require.NoError(t, err)
-	require.Len(t, (<-lasting).Events, 1)
-	for answer := range ending {
-		require.Empty(t, answer.Events)
+	require.Len(t, (<-rootWatch).Events, 1)
+	for response := range anonymousWatch {
+		require.Empty(t, response.Events)
 	}
 	require.NoError(t, ctx.Err(), "the server has ended the watch")
 }
@@ -171,20 +171,20 @@ func TestObserveEndsWhenPermissionIsLost(t *testing.T) {
 		done(root, "delete", root.auth.UserDelete, &pb.AuthUserDeleteRequest{Name: "alice"})
 		done(root, "put", c.KV.Put, &pb.PutRequest{Key: []byte("a/1"), Value: []byte("secret")})
 		if !c.Server.Real() {
-			answer, err := leaders.Recv()
-			require.Error(c, err, "it got %v", answer)
+			response, err := leaders.Recv()
+			require.Error(c, err, "it got %v", response)
 			require.NotEqual(c, codes.DeadlineExceeded, status.Code(err))
 		}
 	}, cheap...)
 }
 
-// limited starts etched with a limit of memory, and with so many keys of 100 KB. Other writes come between them, so
-// their records are scattered.
-func limited(t *testing.T, limit string, count int) (*Server, pb.KVClient) {
-	return limitedBy(t, Way{Env: []string{"GOMEMLIMIT=" + limit}}, count)
+// startWithMemoryLimit starts etched with a limit of memory, and with so many keys of 100 KB. Other writes come between
+// them, so their records are scattered.
+func startWithMemoryLimit(t *testing.T, limit string, count int) (*Server, pb.KVClient) {
+	return startWithMemoryLimitBy(t, Way{Env: []string{"GOMEMLIMIT=" + limit}}, count)
 }
 
-func limitedBy(t *testing.T, way Way, count int) (*Server, pb.KVClient) {
+func startWithMemoryLimitBy(t *testing.T, way Way, count int) (*Server, pb.KVClient) {
 	NeedsEtched(t)
 	t.Parallel()
 	way.Env = append(way.Env, "GOMAXPROCS=1")
@@ -201,12 +201,12 @@ func limitedBy(t *testing.T, way Way, count int) (*Server, pb.KVClient) {
 	return server, kv
 }
 
-func below(order pb.RangeRequest_SortOrder) *pb.RangeRequest {
+func prefixRange(order pb.RangeRequest_SortOrder) *pb.RangeRequest {
 	return &pb.RangeRequest{Key: []byte("p/"), RangeEnd: []byte("p0"), SortOrder: order}
 }
 
 func TestStartupLogsBudgetsDerivedFromLimits(t *testing.T) {
-	server, _ := limited(t, "256MiB", 0)
+	server, _ := startWithMemoryLimit(t, "256MiB", 0)
 	line := regexp.MustCompile(".*chose budgets.*").FindString(server.Log())
 	for _, field := range []string{`"memory-limit-bytes":268435456`, `"memory-limit-source":"GOMEMLIMIT"`, `"cores":1`,
 		`"network-threads":1`, `"requests-bytes":83886080`, `"cache-bytes":8388608`} {
@@ -215,7 +215,7 @@ func TestStartupLogsBudgetsDerivedFromLimits(t *testing.T) {
 }
 
 func TestKeysExceedingMemoryLimitLogWarning(t *testing.T) {
-	server, kv := limited(t, "1MiB", 0)
+	server, kv := startWithMemoryLimit(t, "1MiB", 0)
 	const warning = "the keys alone need more than the memory limit"
 	require.NotContains(t, server.Log(), "the keys alone")
 	var puts []*pb.RequestOp
@@ -227,8 +227,8 @@ func TestKeysExceedingMemoryLimitLogWarning(t *testing.T) {
 	Eventually(t, warning, func() bool { return strings.Contains(server.Log(), warning) })
 }
 
-// stalled asks for an answer on a connection of its own, and reads only its headers. The result reads all the rest.
-func stalled[A proto.Message](t *testing.T, server *Server, path string, request proto.Message, answer A) func() A {
+// stalledCall sends a request on a connection of its own, and reads only its headers. The result reads all the rest.
+func stalledCall[A proto.Message](t *testing.T, server *Server, path string, request proto.Message, response A) func() A {
 	// A window of a fixed size: the client takes nothing more until the test asks for the message.
 	conn := server.Dial(t, grpc.WithStaticStreamWindowSize(64<<10), grpc.WithStaticConnWindowSize(64<<10))
 	stream, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true}, path)
@@ -238,43 +238,43 @@ func stalled[A proto.Message](t *testing.T, server *Server, path string, request
 	_, err = stream.Header()
 	require.NoError(t, err)
 	return func() A {
-		require.NoError(t, stream.RecvMsg(answer))
-		return answer
+		require.NoError(t, stream.RecvMsg(response))
+		return response
 	}
 }
 
 // With this limit, each of these answers takes all the memory for its kind.
 func TestSlowReadersDoNotBlockOthersAndGetFullResponses(t *testing.T) {
 	const count = 90
-	server, kv := limited(t, "64MiB", count)
+	server, kv := startWithMemoryLimit(t, "64MiB", count)
 	ctx, cancel := context.WithTimeout(t.Context(), 8*Deadline)
 	defer cancel()
-	inOrder, err := kv.Range(ctx, below(pb.RangeRequest_NONE))
+	inOrder, err := kv.Range(ctx, prefixRange(pb.RangeRequest_NONE))
 	require.NoError(t, err)
 	require.Len(t, inOrder.Kvs, count)
-	sorted, err := kv.Range(ctx, below(pb.RangeRequest_DESCEND))
+	sorted, err := kv.Range(ctx, prefixRange(pb.RangeRequest_DESCEND))
 	require.NoError(t, err)
-	reads := TxnOf(&pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: below(pb.RangeRequest_NONE)}})
+	reads := TxnOf(&pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: prefixRange(pb.RangeRequest_NONE)}})
 
-	scattered := stalled(t, server, rangePath, below(pb.RangeRequest_NONE), &pb.RangeResponse{})
-	descending := stalled(t, server, rangePath, below(pb.RangeRequest_DESCEND), &pb.RangeResponse{})
-	inTxn := stalled(t, server, "/etcdserverpb.KV/Txn", reads, &pb.TxnResponse{})
-	compressed, err := kv.Range(ctx, below(pb.RangeRequest_DESCEND), grpc.UseCompressor(gzip.Name))
+	unsorted := stalledCall(t, server, rangePath, prefixRange(pb.RangeRequest_NONE), &pb.RangeResponse{})
+	descending := stalledCall(t, server, rangePath, prefixRange(pb.RangeRequest_DESCEND), &pb.RangeResponse{})
+	inTxn := stalledCall(t, server, "/etcdserverpb.KV/Txn", reads, &pb.TxnResponse{})
+	compressed, err := kv.Range(ctx, prefixRange(pb.RangeRequest_DESCEND), grpc.UseCompressor(gzip.Name))
 	require.NoError(t, err)
 	require.Equal(t, digest(sorted), digest(compressed))
 	deleted, err := kv.DeleteRange(ctx, &pb.DeleteRangeRequest{Key: []byte("p/"), RangeEnd: []byte("p0"), PrevKv: true})
 	require.NoError(t, err)
 	require.Len(t, deleted.PrevKvs, count)
 
-	require.Equal(t, digest(inOrder), digest(scattered()))
+	require.Equal(t, digest(inOrder), digest(unsorted()))
 	require.Equal(t, digest(sorted), digest(descending()))
 	require.Equal(t, digest(inOrder), digest(inTxn().Responses[0].GetResponseRange()))
 }
 
 func TestResponseMayExceedGOMEMLIMIT(t *testing.T) {
 	const count = 20
-	_, kv := limited(t, "1MiB", count)
-	sorted, err := kv.Range(t.Context(), below(pb.RangeRequest_DESCEND))
+	_, kv := startWithMemoryLimit(t, "1MiB", count)
+	sorted, err := kv.Range(t.Context(), prefixRange(pb.RangeRequest_DESCEND))
 	require.NoError(t, err)
 	require.Len(t, sorted.Kvs, count)
 	deleted, err := kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("p/"), RangeEnd: []byte("p0"), PrevKv: true})
@@ -284,36 +284,36 @@ func TestResponseMayExceedGOMEMLIMIT(t *testing.T) {
 
 func TestResponseOverMemoryLimitIsRejectedBeforeAnyWrite(t *testing.T) {
 	const count = 40
-	_, kv := limitedBy(t, InMockCgroup(t, 8<<20), count)
-	list := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: below(pb.RangeRequest_NONE)}}
-	refused := func(_ proto.Message, err error) {
+	_, kv := startWithMemoryLimitBy(t, InMockCgroup(t, 8<<20), count)
+	list := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: prefixRange(pb.RangeRequest_NONE)}}
+	requireRefused := func(_ proto.Message, err error) {
 		t.Helper()
 		require.Equal(t, codes.ResourceExhausted, status.Code(err))
 		require.ErrorContains(t, err, "does not fit into the server's memory limit")
 	}
-	refused(kv.Range(t.Context(), below(pb.RangeRequest_DESCEND)))
-	refused(kv.Txn(t.Context(), TxnOf(list)))
-	refused(kv.Txn(t.Context(), TxnOf(OpPut("p/new", ""), OpTxn(TxnOf(list)))))
-	refused(kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("p/"), RangeEnd: []byte("p0"), PrevKv: true}))
-	filtered := below(pb.RangeRequest_DESCEND)
+	requireRefused(kv.Range(t.Context(), prefixRange(pb.RangeRequest_DESCEND)))
+	requireRefused(kv.Txn(t.Context(), TxnOf(list)))
+	requireRefused(kv.Txn(t.Context(), TxnOf(OpPut("p/new", ""), OpTxn(TxnOf(list)))))
+	requireRefused(kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("p/"), RangeEnd: []byte("p0"), PrevKv: true}))
+	filtered := prefixRange(pb.RangeRequest_DESCEND)
 	filtered.MaxModRevision = 2
 	first, err := kv.Txn(t.Context(), TxnOf(&pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: filtered}}))
 	require.NoError(t, err)
 	require.Len(t, first.Responses[0].GetResponseRange().Kvs, 1)
-	all, err := kv.Range(t.Context(), below(pb.RangeRequest_NONE))
+	all, err := kv.Range(t.Context(), prefixRange(pb.RangeRequest_NONE))
 	require.NoError(t, err)
 	require.Len(t, all.Kvs, count)
 }
 
 func TestMemoryLimitCountsOnlyActualResponseSize(t *testing.T) {
-	_, kv := limitedBy(t, InMockCgroup(t, 8<<20), 40)
-	list := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: below(pb.RangeRequest_NONE)}}
+	_, kv := startWithMemoryLimitBy(t, InMockCgroup(t, 8<<20), 40)
+	list := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: prefixRange(pb.RangeRequest_NONE)}}
 	deletion := &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte("p/"), RangeEnd: []byte("p/039")}}}
 	var small []*pb.RequestOp
 	for n := range 40 {
 		small = append(small, OpPut(fmt.Sprint("p/small", n), ""))
 	}
-	unused, last := []*pb.RequestOp{list}, below(pb.RangeRequest_DESCEND)
+	unused, last := []*pb.RequestOp{list}, prefixRange(pb.RangeRequest_DESCEND)
 	last.Limit = 40
 	for n, txn := range []*pb.TxnRequest{
 		{Success: small, Failure: unused},
@@ -328,7 +328,7 @@ func TestMemoryLimitCountsOnlyActualResponseSize(t *testing.T) {
 }
 
 func TestLoginIsCheckedBeforeResponseSize(t *testing.T) {
-	server, kv := limitedBy(t, InMockCgroup(t, 8<<20), 40)
+	server, kv := startWithMemoryLimitBy(t, InMockCgroup(t, 8<<20), 40)
 	auth := pb.NewAuthClient(server.Dial(t))
 	_, err := auth.UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "root", Options: &authpb.UserAddOptions{NoPassword: true}})
 	require.NoError(t, err)
@@ -336,13 +336,13 @@ func TestLoginIsCheckedBeforeResponseSize(t *testing.T) {
 	require.NoError(t, err)
 	_, err = auth.AuthEnable(t.Context(), &pb.AuthEnableRequest{})
 	require.NoError(t, err)
-	refused := func(_ proto.Message, err error) {
+	requireRefused := func(_ proto.Message, err error) {
 		t.Helper()
 		require.ErrorContains(t, err, "user name is empty")
 	}
-	list := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: below(pb.RangeRequest_NONE)}}
-	refused(kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("p/"), RangeEnd: []byte("p0"), PrevKv: true}))
-	refused(kv.Txn(t.Context(), TxnOf(OpPut("k", ""), list)))
-	refused(kv.Txn(t.Context(), TxnOf(list)))
-	refused(kv.Range(t.Context(), below(pb.RangeRequest_DESCEND)))
+	list := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: prefixRange(pb.RangeRequest_NONE)}}
+	requireRefused(kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("p/"), RangeEnd: []byte("p0"), PrevKv: true}))
+	requireRefused(kv.Txn(t.Context(), TxnOf(OpPut("k", ""), list)))
+	requireRefused(kv.Txn(t.Context(), TxnOf(list)))
+	requireRefused(kv.Range(t.Context(), prefixRange(pb.RangeRequest_DESCEND)))
 }

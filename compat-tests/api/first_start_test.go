@@ -24,15 +24,15 @@ func TestDefaultFirstStartLogsNoWarnings(t *testing.T) {
 func TestStartupWarnsOnlyIfPeerPortTrustsClientCA(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
-	ca, namesake := root("ca", p256()), root("ca", p256())
+	ca, sameNameCA := root("ca", p256()), root("ca", p256())
 	for name, setup := range map[string]struct {
 		clientCAs []*made
 		allowed   string
 		warnings  int
 	}{
-		"one CA of a bundle":      {[]*made{namesake, ca}, "", 1},
+		"one CA of a bundle":      {[]*made{sameNameCA, ca}, "", 1},
 		"an intermediate CA":      {[]*made{ca.sign("clients", p256(), authority)}, "", 1},
-		"another CA of that name": {[]*made{namesake}, "", 0},
+		"another CA of that name": {[]*made{sameNameCA}, "", 0},
 		"only members by name":    {[]*made{ca}, "member", 0},
 	} {
 		t.Run(name, func(t *testing.T) {

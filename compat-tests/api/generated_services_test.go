@@ -16,8 +16,8 @@ import (
 // tonic has its own decoder, error texts and limit of 4 MiB. A client must notice none of them.
 func TestGeneratedServicesDecodeRequestsLikeEtcd(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		const unknown = 1000
-		large := protowire.AppendBytes(protowire.AppendTag(nil, unknown, protowire.BytesType), make([]byte, 5<<20))
+		const unknownField = 1000
+		large := protowire.AppendBytes(protowire.AppendTag(nil, unknownField, protowire.BytesType), make([]byte, 5<<20))
 		name := []byte{0x0a, 0x01, 'n'}
 		for _, call := range []struct {
 			path string

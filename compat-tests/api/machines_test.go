@@ -18,17 +18,17 @@ import (
 // etcd serves 105 clients under this limit.
 func TestLowOpenFileLimitStillServesManyClients(t *testing.T) {
 	t.Parallel()
-	limited := func(program string) []string { return []string{"prlimit", "--nofile=256:256", program} }
-	server := StartBy(t, Etched, Way{Through: limited})
+	withFileLimit := func(program string) []string { return []string{"prlimit", "--nofile=256:256", program} }
+	server := StartBy(t, Etched, Way{Through: withFileLimit})
 	for number := range 105 {
 		// Each transport keeps its connection open.
 		client := &http.Client{Transport: &http.Transport{}, Timeout: Deadline}
 		defer client.CloseIdleConnections()
-		answer, err := client.Get(server.URL() + "/version")
+		response, err := client.Get(server.URL() + "/version")
 		require.NoError(t, err, "client %d", number)
-		_, err = io.Copy(io.Discard, answer.Body)
+		_, err = io.Copy(io.Discard, response.Body)
 		require.NoError(t, err)
-		require.NoError(t, answer.Body.Close())
+		require.NoError(t, response.Body.Close())
 	}
 	_, err := pb.NewKVClient(server.Dial(t)).Put(t.Context(), &pb.PutRequest{Key: []byte("k")})
 	require.NoError(t, err)
@@ -84,8 +84,8 @@ func TestStoreOnReadOnlyNFSMountIsReadableUnlessInUse(t *testing.T) {
 	nfs := []string{Preload(t, nfsLocksSource)}
 	server := StartIn(t, Etched, nfs)
 	hash := func() (string, error) {
-		words := shell(fmt.Sprintf("mount --bind -o ro %[1]s %[1]s", server.DataDir))(Binary("etchedutl"))
-		tool := exec.Command(words[0], append(words[1:], "hashkv", filepath.Join(server.DataDir, "member/snap/db"))...)
+		args := shell(fmt.Sprintf("mount --bind -o ro %[1]s %[1]s", server.DataDir))(Binary("etchedutl"))
+		tool := exec.Command(args[0], append(args[1:], "hashkv", filepath.Join(server.DataDir, "member/snap/db"))...)
 		tool.Env = append(os.Environ(), nfs...)
 		output, err := tool.CombinedOutput()
 		return string(output), err
@@ -99,11 +99,11 @@ func TestStoreOnReadOnlyNFSMountIsReadableUnlessInUse(t *testing.T) {
 
 func TestUnsupportedCipherSuiteWarnsAndFailsOnlyIfNoneRemain(t *testing.T) {
 	t.Parallel()
-	const old = "TLS_RSA_WITH_AES_256_GCM_SHA384"
-	server := Start(t, Etched, "--peer-auto-tls", "--cipher-suites="+old+",TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256")
+	const oldCipher = "TLS_RSA_WITH_AES_256_GCM_SHA384"
+	server := Start(t, Etched, "--peer-auto-tls", "--cipher-suites="+oldCipher+",TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256")
 	warnings := server.Lines("ignoring a TLS cipher suite")
 	require.Len(t, warnings, 1)
-	require.Equal(t, old, warnings[0].Text("cipher-suite"))
+	require.Equal(t, oldCipher, warnings[0].Text("cipher-suite"))
 	server.Kill()
-	require.Contains(t, server.Refused(t, "--cipher-suites="+old), "is not supported by etched")
+	require.Contains(t, server.Refused(t, "--cipher-suites="+oldCipher), "is not supported by etched")
 }

@@ -20,7 +20,7 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-func startEtcd35AndEtched(t *testing.T, flags ...string) (old, own *Server) {
+func startEtcd35AndEtched(t *testing.T, flags ...string) (etcd, etched *Server) {
 	t.Helper()
 	t.Parallel()
 	NeedsEtched(t)
@@ -29,7 +29,7 @@ func startEtcd35AndEtched(t *testing.T, flags ...string) (old, own *Server) {
 }
 
 func TestGatewayErrorFieldsMatchEtcd35(t *testing.T) {
-	old, own := startEtcd35AndEtched(t, "--max-request-bytes=1000")
+	etcd, etched := startEtcd35AndEtched(t, "--max-request-bytes=1000")
 	fields := func(s *Server, path, body string) (fields map[string]any) {
 		response, err := http.Post(s.URL()+"/v3/"+path, "application/json", strings.NewReader(body))
 		require.NoError(t, err)
@@ -43,17 +43,17 @@ func TestGatewayErrorFieldsMatchEtcd35(t *testing.T) {
 		"kv/put":            `{"key":"YQ==","lease":7}`,
 		"kv/range":          `{"key":"YQ==","revision":9}`,
 	} {
-		require.Equal(t, fields(old, path, body), fields(own, path, body), path)
+		require.Equal(t, fields(etcd, path, body), fields(etched, path, body), path)
 	}
 	large := `{"create_request":{"key":"` + strings.Repeat("YWFh", 200_000) + `"}}`
-	require.Subset(t, fields(own, "watch", large)["error"],
+	require.Subset(t, fields(etched, "watch", large)["error"],
 		map[string]any{"code": 8.0, "grpc_code": 8.0, "http_code": 429.0, "http_status": "Too Many Requests"})
 }
 
 func TestKeysOnlyReturnsLeasesLikeEtcd35(t *testing.T) {
-	old, own := startEtcd35AndEtched(t)
+	etcd, etched := startEtcd35AndEtched(t)
 	leases := []int64{0, 7, 1 << 40, 1<<63 - 1}
-	ranges := func(s *Server) (found [][]*mvccpb.KeyValue) {
+	ranges := func(s *Server) (results [][]*mvccpb.KeyValue) {
 		conn := s.Dial(t)
 		kv := pb.NewKVClient(conn)
 		for _, id := range leases[1:] {
@@ -77,13 +77,13 @@ func TestKeysOnlyReturnsLeasesLikeEtcd35(t *testing.T) {
 			require.NoError(t, err)
 			txn, err := kv.Txn(t.Context(), TxnOf(OpGetWith(request), OpPut("other", "v")))
 			require.NoError(t, err)
-			found = append(found, plain.Kvs, txn.Responses[0].GetResponseRange().Kvs)
+			results = append(results, plain.Kvs, txn.Responses[0].GetResponseRange().Kvs)
 		}
-		return found
+		return results
 	}
-	want := ranges(old)
+	want := ranges(etcd)
 	require.NotZero(t, want[0][0].Lease)
-	for i, kvs := range ranges(own) {
+	for i, kvs := range ranges(etched) {
 		require.True(t, proto.Equal(&pb.RangeResponse{Kvs: want[i]}, &pb.RangeResponse{Kvs: kvs}), "response %d", i)
 	}
 }
@@ -103,7 +103,7 @@ func TestCRLIsReadAsPEMOrDER(t *testing.T) {
 		require.NoError(t, os.WriteFile(file+".new", []byte(list), 0o600))
 		require.NoError(t, os.Rename(file+".new", file))
 	}
-	refused := func(s *Server) (names string) {
+	refusedClients := func(s *Server) (names string) {
 		for i, pair := range clients {
 			client := http.Client{Transport: &http.Transport{TLSClientConfig: ca.Trusting(t, pair), DisableKeepAlives: true}}
 			if response, err := client.Get("https://" + s.Client + "/version"); err != nil {
@@ -115,10 +115,10 @@ func TestCRLIsReadAsPEMOrDER(t *testing.T) {
 		return names
 	}
 	replace(text(0))
-	old, own := startEtcd35AndEtched(t, "--listen-client-urls=https://<client>", "--advertise-client-urls=https://<client>", "--client-cert-auth",
+	etcd, etched := startEtcd35AndEtched(t, "--listen-client-urls=https://<client>", "--advertise-client-urls=https://<client>", "--client-cert-auth",
 		"--cert-file", server.CertFile, "--key-file", server.KeyFile, "--trusted-ca-file", ca.File, "--client-crl-file", file)
-	require.Equal(t, "0", refused(old))
-	require.Equal(t, "0", refused(own))
+	require.Equal(t, "0", refusedClients(etcd))
+	require.Equal(t, "0", refusedClients(etched))
 	certificate, err := os.ReadFile(ca.File)
 	require.NoError(t, err)
 	for _, step := range []struct{ name, list, want string }{
@@ -131,7 +131,7 @@ func TestCRLIsReadAsPEMOrDER(t *testing.T) {
 		{"no list", string(certificate), "12"},
 	} {
 		replace(step.list)
-		require.Equal(t, step.want, refused(own), step.name)
+		require.Equal(t, step.want, refusedClients(etched), step.name)
 	}
 }
 

@@ -25,6 +25,6 @@ func TestLocalClusterScriptFindsCargoServeBinary(t *testing.T) {
 	command := exec.CommandContext(t.Context(), "../../packaging/local-cluster", "--data-dir", t.TempDir(), "m1")
 	command.Env = append(os.Environ(), "ETCHED_BIN=", "CARGO_TARGET_DIR="+target)
 	// The script fails, because its member exits.
-	said, _ := command.CombinedOutput()
-	require.Contains(t, string(said), "m1 | found")
+	output, _ := command.CombinedOutput()
+	require.Contains(t, string(output), "m1 | found")
 }

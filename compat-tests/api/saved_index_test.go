@@ -17,18 +17,18 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-// damageFile flips a bit at each place of the store's file that has this mark, because free pages may have it too.
-func damageFile(t *testing.T, server *Server, mark []byte) {
+// damageFile flips a bit at each place of the store's file that has this marker, because free pages may have it too.
+func damageFile(t *testing.T, server *Server, marker []byte) {
 	file, err := os.OpenFile(filepath.Join(server.DataDir, "member/snap/db"), os.O_RDWR, 0)
 	require.NoError(t, err)
 	defer file.Close()
 	data, err := io.ReadAll(file)
 	require.NoError(t, err)
-	require.True(t, bytes.Contains(data, mark))
-	for at := 0; bytes.Contains(data[at:], mark); {
-		at += bytes.Index(data[at:], mark)
-		data[at] ^= 1
-		_, err := file.WriteAt(data[at:at+1], int64(at))
+	require.True(t, bytes.Contains(data, marker))
+	for offset := 0; bytes.Contains(data[offset:], marker); {
+		offset += bytes.Index(data[offset:], marker)
+		data[offset] ^= 1
+		_, err := file.WriteAt(data[offset:offset+1], int64(offset))
 		require.NoError(t, err)
 	}
 }
@@ -43,21 +43,21 @@ func TestLargeStoreStartsFromSavedIndexAndDetectsCorruptionLater(t *testing.T) {
 	conn, ctx := server.Dial(t), t.Context()
 	kv := pb.NewKVClient(conn)
 	put := func(key string, value []byte, lease int64) int64 {
-		answer, err := kv.Put(ctx, &pb.PutRequest{Key: []byte(key), Value: value, Lease: lease})
+		response, err := kv.Put(ctx, &pb.PutRequest{Key: []byte(key), Value: value, Lease: lease})
 		require.NoError(t, err)
-		return answer.Header.Revision
+		return response.Header.Revision
 	}
 	_, err := pb.NewLeaseClient(conn).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: 7, TTL: 3600})
 	require.NoError(t, err)
 	for _, key := range []string{"a/deleted", "a/leased", "a/released"} {
 		put(key, nil, 7)
 	}
-	value, mark := make([]byte, 1<<20), []byte(nil)
+	value, marker := make([]byte, 1<<20), []byte(nil)
 	for n := range 280 {
 		_, _ = rand.Read(value)
 		put(fmt.Sprint("large/", n), value, 0)
 		if n == 100 {
-			mark = bytes.Clone(value[:32])
+			marker = bytes.Clone(value[:32])
 		}
 	}
 	hasSaved := func() bool { return len(server.Lines("saved the key index")) > 0 }
@@ -82,8 +82,8 @@ func TestLargeStoreStartsFromSavedIndexAndDetectsCorruptionLater(t *testing.T) {
 		return []string{fmt.Sprint(keys.Kvs), fmt.Sprint(keys.Header.Revision, hash.Hash)}
 	}
 	before := state()
-	for _, end := range []func(){server.Kill, func() { server.Stop(t) }} {
-		end()
+	for _, shutdown := range []func(){server.Kill, func() { server.Stop(t) }} {
+		shutdown()
 		server.Restart(t)
 		require.NotEmpty(t, server.Lines("read the saved key index"), server.Log())
 		require.Equal(t, before, state())
@@ -91,11 +91,11 @@ func TestLargeStoreStartsFromSavedIndexAndDetectsCorruptionLater(t *testing.T) {
 
 	// In a block of the index, this key has two bytes in common with the one before it, and eight others.
 	inIndex := []byte("\x02\x08released")
-	const removed = "cannot read the saved key index; defragmenting to remove it"
+	const removalMessage = "cannot read the saved key index; defragmenting to remove it"
 	server.Stop(t)
 	damageFile(t, server, inIndex)
 	server.Restart(t)
-	require.NotEmpty(t, server.Lines(removed), server.Log())
+	require.NotEmpty(t, server.Lines(removalMessage), server.Log())
 	Within(t, 2*time.Minute, "a new index", hasSaved)
 
 	// The same while it runs. The hash takes the index out of the cache, and the writes make the next save due.
@@ -104,19 +104,19 @@ func TestLargeStoreStartsFromSavedIndexAndDetectsCorruptionLater(t *testing.T) {
 	kv = pb.NewKVClient(server.Dial(t))
 	writes := 0
 	Within(t, 2*time.Minute, "another removal and index", func() bool {
-		if writes < 30 && len(server.Lines(removed)) < 2 {
+		if writes < 30 && len(server.Lines(removalMessage)) < 2 {
 			if _, err := kv.Put(ctx, &pb.PutRequest{Key: []byte("zz"), Value: value}); err == nil {
 				writes++
 			}
 		}
 		_, after, _ := strings.Cut(server.Log(), "restarting the member to check it")
-		return strings.Contains(after, removed) && strings.Contains(after, `"saved the key index"`)
+		return strings.Contains(after, removalMessage) && strings.Contains(after, `"saved the key index"`)
 	})
 	require.Equal(t, before[0], state()[0])
 
 	// Nobody reads the value, so the check has to find it.
 	server.Stop(t)
-	damageFile(t, server, mark)
+	damageFile(t, server, marker)
 	server.Begin(t)
 	Within(t, 2*time.Minute, "the end", func() bool { return !server.Alive() })
 	require.Contains(t, server.Log(), "A single server cannot repair itself")

@@ -48,16 +48,16 @@ func hasIrregularName(client *made) bool {
 	})
 }
 
-// judgeAsGo checks that a server accepts exactly the clients that Go's library does. etcd cannot be asked, because one
-// malformed CA makes it refuse its whole file.
-func judgeAsGo(t *testing.T, trusted []*made, clients map[string]*made) {
+// requireSameVerdictsAsGo checks that a server accepts exactly the clients that Go's library does. etcd cannot be
+// asked, because one malformed CA makes it refuse its whole file.
+func requireSameVerdictsAsGo(t *testing.T, trusted []*made, clients map[string]*made) {
 	NeedsEtched(t)
 	files, serverCA := newFolder(t), root("server ca", p256())
 	server := Start(t, Etched, append(files.serverPair(serverCA.sign("server", p256())), bothOnOne, "--client-cert-auth",
 		"--trusted-ca-file="+files.authorities(trusted...))...)
-	pool := func(all []*made) *x509.CertPool {
+	pool := func(certs []*made) *x509.CertPool {
 		pool := x509.NewCertPool()
-		for _, m := range all {
+		for _, m := range certs {
 			pool.AppendCertsFromPEM(m.pem())
 		}
 		return pool
@@ -121,14 +121,14 @@ func TestExtensionsAtEachChainPositionAreVerifiedLikeGo(t *testing.T) {
 			"only for servers":            with(37, "300a06082b06010505070301"),
 		} {
 			name = fmt.Sprint(name, ", critical: ", critical)
-			top, middle := root(fmt.Sprint(len(trusted)), p256()), ca.sign("middle", p256(), authority)
-			itself := root(fmt.Sprint(len(trusted)+1), p256())
-			itself = reissued(itself, itself, apply)
-			trusted = append(trusted, reissued(top, top, apply), itself)
-			clients["root: "+name] = top.sign("a", p256())
-			clients["intermediate: "+name] = middle.sign("a", p256()).with(reissued(middle, ca, apply))
+			rootCA, intermediate := root(fmt.Sprint(len(trusted)), p256()), ca.sign("middle", p256(), authority)
+			selfSigned := root(fmt.Sprint(len(trusted)+1), p256())
+			selfSigned = reissued(selfSigned, selfSigned, apply)
+			trusted = append(trusted, reissued(rootCA, rootCA, apply), selfSigned)
+			clients["root: "+name] = rootCA.sign("a", p256())
+			clients["intermediate: "+name] = intermediate.sign("a", p256()).with(reissued(intermediate, ca, apply))
 			clients["leaf: "+name] = reissued(ca.sign("a", p256()), ca, apply)
-			clients["trusted leaf: "+name] = itself
+			clients["trusted leaf: "+name] = selfSigned
 		}
 	}
 	constrained := root("constrained", p256(), func(c *x509.Certificate) { c.ExcludedDNSDomains = []string{"a.b.example"} })
@@ -143,7 +143,7 @@ func TestExtensionsAtEachChainPositionAreVerifiedLikeGo(t *testing.T) {
 			clients[issuer+host] = ca.sign("a", p256(), func(c *x509.Certificate) { c.DNSNames = []string{host} })
 		}
 	}
-	judgeAsGo(t, append(trusted, constrained), clients)
+	requireSameVerdictsAsGo(t, append(trusted, constrained), clients)
 }
 
 func TestURIAndEmailConstraintsAreVerifiedLikeGo(t *testing.T) {
@@ -164,23 +164,23 @@ func TestURIAndEmailConstraintsAreVerifiedLikeGo(t *testing.T) {
 		constraints["excluded mail "+base] = func(c *x509.Certificate) { c.ExcludedEmailAddresses = []string{base} }
 	}
 	for constraint, constrain := range constraints {
-		top, middle := root(fmt.Sprint(len(trusted)), p256(), constrain), ca.sign("middle", p256(), authority, constrain)
-		trusted = append(trusted, top)
+		rootCA, intermediate := root(fmt.Sprint(len(trusted)), p256(), constrain), ca.sign("middle", p256(), authority, constrain)
+		trusted = append(trusted, rootCA)
 		for name, withName := range names {
-			clients["root with "+constraint+", leaf "+name] = top.sign("a", p256(), withName)
-			clients["root with "+constraint+", intermediate "+name] = top.sign("m", p256(), authority, withName).sign("a", p256())
-			clients["intermediate with "+constraint+", leaf "+name] = middle.sign("a", p256(), withName)
+			clients["root with "+constraint+", leaf "+name] = rootCA.sign("a", p256(), withName)
+			clients["root with "+constraint+", intermediate "+name] = rootCA.sign("m", p256(), authority, withName).sign("a", p256())
+			clients["intermediate with "+constraint+", leaf "+name] = intermediate.sign("a", p256(), withName)
 		}
 	}
 	// The client gives its forbidden URI another type, and also sends the certificate that has the signature.
-	top := root("top", p256(), constraints["permitted URI b.example"])
-	signed := top.sign("a", p256(), func(c *x509.Certificate) { c.URIs = []*url.URL{{Scheme: "spiffe", Host: "c"}} })
+	rootCA := root("top", p256(), constraints["permitted URI b.example"])
+	signed := rootCA.sign("a", p256(), func(c *x509.Certificate) { c.URIs = []*url.URL{{Scheme: "spiffe", Host: "c"}} })
 	changed := *signed.cert
 	changed.Raw = bytes.Replace(changed.Raw, []byte("\x86\x0aspiffe"), []byte("\xa4\x0aspiffe"), 1)
 	assert.NotEqual(t, signed.cert.Raw, changed.Raw)
 	clients["hidden URI"] = (&made{cert: &changed, key: signed.key}).with(signed)
 	for _, uri := range []string{"urn:x//b.example", "x:/p//b.example"} {
-		clients[uri] = top.sign("a", p256(), func(c *x509.Certificate) { c.URIs = []*url.URL{need(url.Parse(uri))} })
+		clients[uri] = rootCA.sign("a", p256(), func(c *x509.Certificate) { c.URIs = []*url.URL{need(url.Parse(uri))} })
 	}
 	for name, encoded := range map[string]string{
 		"excluded after an empty list":         "3009a000a1053003860163",
@@ -191,40 +191,40 @@ func TestURIAndEmailConstraintsAreVerifiedLikeGo(t *testing.T) {
 		clients[name] = ca.sign("m", p256(), authority, rawExtension(30, false, encoded)).
 			sign("a", p256(), func(c *x509.Certificate) { c.URIs = signed.cert.URIs })
 	}
-	judgeAsGo(t, append(trusted, top), clients)
+	requireSameVerdictsAsGo(t, append(trusted, rootCA), clients)
 }
 
 func TestChainPoliciesAreVerifiedLikeGo(t *testing.T) {
 	t.Parallel()
-	dice, ca, clients := seeded.New(seeded.NewPCG(1, 1)), root("ca", p256()), map[string]*made{}
+	rng, ca, clients := seeded.New(seeded.NewPCG(1, 1)), root("ca", p256()), map[string]*made{}
 	sequence := func(content string) string { return fmt.Sprintf("30%02x%s", len(content)/2, content) }
 	const first, second, anyPolicy = "06012a", "06012b", "0604551d2000"
 	for range 600 {
 		var chain []*made
 		name, issuer := "", ca
-		for left := dice.IntN(3) + 1; left >= 0; left-- {
+		for remaining := rng.IntN(3) + 1; remaining >= 0; remaining-- {
 			var changes []change
 			oneOf := func(id int, values ...string) {
-				if value := values[dice.IntN(len(values))]; value != "" {
+				if value := values[rng.IntN(len(values))]; value != "" {
 					if id != 54 {
 						value = sequence(value)
 					}
-					changes, name = append(changes, rawExtension(id, dice.IntN(2) == 0, value)), fmt.Sprint(name, " ", id, "=", value)
+					changes, name = append(changes, rawExtension(id, rng.IntN(2) == 0, value)), fmt.Sprint(name, " ", id, "=", value)
 				}
 			}
 			oneOf(32, "", sequence(first), sequence(second), sequence(first)+sequence(second), sequence(anyPolicy), sequence(anyPolicy))
 			oneOf(33, "", "", "", "", sequence(first+second), sequence(first+second), sequence(second+first), sequence(first+anyPolicy))
 			oneOf(36, "", "", "800100", "800101", "800102", "800100810100", "810101")
 			oneOf(54, "", "", "", "020100", "020101")
-			if left > 0 {
+			if remaining > 0 {
 				changes = append(changes, authority)
 			}
 			// With its issuer's name, a certificate is self-issued.
-			subject := fmt.Sprint(dice.IntN(3))
+			subject := fmt.Sprint(rng.IntN(3))
 			issuer, name = issuer.sign(subject, p256(), changes...), name+" for "+subject+";"
 			chain = append(chain, issuer)
 		}
 		clients[name] = issuer.with(chain[:len(chain)-1]...)
 	}
-	judgeAsGo(t, []*made{ca}, clients)
+	requireSameVerdictsAsGo(t, []*made{ca}, clients)
 }

@@ -26,15 +26,15 @@ func TestExpiringCertificatesAppearInLogAndMetrics(t *testing.T) {
 	files, ca := newFolder(t), root("old ca", p256(), daysLeft(20))
 	flags := files.serverPair(ca.sign("server", p256(), daysLeft(300)))
 	s := Start(t, Etched, append(flags, bothOnOne, "--trusted-ca-file="+files.authorities(ca))...)
-	metricsFor := func(caller *made) string {
-		web := http.Client{Transport: &http.Transport{TLSClientConfig: trusting(ca, caller, 0), DisableKeepAlives: true}}
-		answer := need(web.Get("https://" + s.Client + "/metrics"))
-		defer answer.Body.Close()
-		return string(need(io.ReadAll(answer.Body)))
+	metricsFor := func(clientCert *made) string {
+		httpClient := http.Client{Transport: &http.Transport{TLSClientConfig: trusting(ca, clientCert, 0), DisableKeepAlives: true}}
+		response := need(httpClient.Get("https://" + s.Client + "/metrics"))
+		defer response.Body.Close()
+		return string(need(io.ReadAll(response.Body)))
 	}
 	billing := ca.sign("billing", p256(), daysLeft(10))
-	for kind, of := range map[string]*made{"ca": ca, "caller": billing} {
-		line := fmt.Sprintf(`{kind=%q,name=%q,port="client"} %d`, kind, of.cert.Subject.CommonName, of.cert.NotAfter.Unix())
+	for kind, cert := range map[string]*made{"ca": ca, "caller": billing} {
+		line := fmt.Sprintf(`{kind=%q,name=%q,port="client"} %d`, kind, cert.cert.Subject.CommonName, cert.cert.NotAfter.Unix())
 		require.Contains(t, metricsFor(billing), "etched_certificate_expiry_timestamp_seconds"+line)
 	}
 	const warning = "a certificate expires soon"
@@ -48,16 +48,16 @@ func TestRunningServerRenewsAutoTLSCertificate(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	s := Start(t, Etched, bothOnOne, "--auto-tls")
-	shown := func() *x509.Certificate {
+	servedCert := func() *x509.Certificate {
 		conn := need(tls.Dial("tcp", s.Client, &tls.Config{InsecureSkipVerify: true}))
 		defer conn.Close()
 		return conn.ConnectionState().PeerCertificates[0]
 	}
-	first := shown()
+	first := servedCert()
 	folder{t, filepath.Join(s.DataDir, "fixtures", "client")}.serverPair(root("old", p256(), daysLeft(10)))
 	Eventually(t, "a new certificate", func() bool {
-		now := shown()
-		return !now.Equal(first) && now.NotAfter.After(time.Now().AddDate(0, 0, 300))
+		current := servedCert()
+		return !current.Equal(first) && current.NotAfter.After(time.Now().AddDate(0, 0, 300))
 	})
 }
 
@@ -65,8 +65,8 @@ func TestCAFileWithoutCertificateIsLogged(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	files, ca := newFolder(t), root("ca", p256())
-	marked := files.write("ca.pem", append([]byte("\xef\xbb\xbf"), ca.pem()...))
-	s := Start(t, Etched, append(files.serverPair(ca.sign("server", p256())), bothOnOne, "--trusted-ca-file="+marked)...)
+	withBOM := files.write("ca.pem", append([]byte("\xef\xbb\xbf"), ca.pem()...))
+	s := Start(t, Etched, append(files.serverPair(ca.sign("server", p256())), bothOnOne, "--trusted-ca-file="+withBOM)...)
 	require.NotEmpty(t, s.Lines("the CA file has no certificate"))
 }
 

@@ -91,9 +91,9 @@ func (p *filePKI) generate(random *rand.Rand) map[string]tlsFiles {
 			}
 		}
 		for range 25 {
-			drawn := random.Perm(len(names))
-			spell := func(n int, block string) string { return spellings[names[drawn[n]]](block) }
-			add(fmt.Sprintf("%s, %s; then %s", names[drawn[0]], names[drawn[1]], names[drawn[2]]), spell(1, spell(0, first))+spell(2, second))
+			order := random.Perm(len(names))
+			spell := func(n int, block string) string { return spellings[names[order[n]]](block) }
+			add(fmt.Sprintf("%s, %s; then %s", names[order[0]], names[order[1]], names[order[2]]), spell(1, spell(0, first))+spell(2, second))
 		}
 	}
 	for name, der := range crlEncodings(crl, p.ca.revoke(p.clients["valid"])) {

@@ -53,15 +53,15 @@ func element[T string | []byte](tag byte, parts ...T) []byte {
 func fromHex(digits string) []byte { return need(hex.DecodeString(digits)) }
 
 // children splits the content of an element.
-func children(encoded []byte) (all [][]byte) {
+func children(encoded []byte) (elements [][]byte) {
 	var outer asn1.RawValue
 	need(asn1.Unmarshal(encoded, &outer))
 	for rest := outer.Bytes; len(rest) > 0; {
 		var child asn1.RawValue
 		rest = need(asn1.Unmarshal(rest, &child))
-		all = append(all, child.FullBytes)
+		elements = append(elements, child.FullBytes)
 	}
-	return all
+	return elements
 }
 
 // variant is a deviation of one certificate, by its template or by its encoded fields. Go need not parse the result.
@@ -107,27 +107,28 @@ func signFields(fields [][]byte, key crypto.Signer, options crypto.SignerOpts) [
 	return element(tagSequence, signed, fields[fieldAlgorithm], signature)
 }
 
-// judgeAtEachPlace compares the verdicts on each variant as a root, an intermediate, a leaf and a trusted leaf.
-func judgeAtEachPlace(t *testing.T, variants map[string]variant) {
+// compareAtEachChainPosition compares the verdicts on each variant as a root, an intermediate, a leaf and a trusted
+// leaf.
+func compareAtEachChainPosition(t *testing.T, variants map[string]variant) {
 	ca := root("ca", p256())
 	trusted := []*made{ca}
 	clients := map[string]*made{}
 	for name, v := range variants {
-		top := forge(nil, fmt.Sprint("root ", len(trusted)), true, v)
-		itself := forge(nil, fmt.Sprint("leaf ", len(trusted)), false, v)
+		rootCA := forge(nil, fmt.Sprint("root ", len(trusted)), true, v)
+		selfSigned := forge(nil, fmt.Sprint("leaf ", len(trusted)), false, v)
 		// A malformed certificate in the CA file would stop the server.
-		if _, err := x509.ParseCertificate(top.cert.Raw); err == nil {
-			trusted = append(trusted, top)
-			clients["root: "+name] = forge(top, "a", false, variant{}).alone()
+		if _, err := x509.ParseCertificate(rootCA.cert.Raw); err == nil {
+			trusted = append(trusted, rootCA)
+			clients["root: "+name] = forge(rootCA, "a", false, variant{}).alone()
 		}
-		if _, err := x509.ParseCertificate(itself.cert.Raw); err == nil {
-			trusted = append(trusted, itself)
-			clients["trusted leaf: "+name] = itself
+		if _, err := x509.ParseCertificate(selfSigned.cert.Raw); err == nil {
+			trusted = append(trusted, selfSigned)
+			clients["trusted leaf: "+name] = selfSigned
 		}
 		clients["intermediate: "+name] = forge(forge(ca, "middle", true, v), "a", false, variant{})
 		clients["leaf: "+name] = forge(ca, "a", false, v)
 	}
-	judgeAsGo(t, trusted, clients)
+	requireSameVerdictsAsGo(t, trusted, clients)
 }
 
 // commonName is a subject with one attribute.
@@ -145,7 +146,7 @@ func TestNameStringTypesAreVerifiedLikeGo(t *testing.T) {
 			variants[fmt.Sprintf("type %d, %q", tag, value)] = variant{template: commonName(tag, value)}
 		}
 	}
-	judgeAtEachPlace(t, variants)
+	compareAtEachChainPosition(t, variants)
 }
 
 // Release 0.1.2 accepted these, so an upgrade must not lock their holders out. The refused ones limit that leniency.
@@ -201,8 +202,8 @@ func TestCertDatesVerifyLikeGo(t *testing.T) {
 		}
 		return element(asn1.TagUTCTime, text)
 	}
-	inZone := func(later time.Duration, hours int) string {
-		return time.Now().Add(later).In(time.FixedZone("", hours*3600)).Format("060102150405-0700")
+	inZone := func(offset time.Duration, hours int) string {
+		return time.Now().Add(offset).In(time.FixedZone("", hours*3600)).Format("060102150405-0700")
 	}
 	variants := map[string]variant{}
 	for _, text := range []string{
@@ -216,7 +217,7 @@ func TestCertDatesVerifyLikeGo(t *testing.T) {
 		variants["from "+text] = withField(fieldValidity, element(tagSequence, date(text), date("long 90000101000000Z")))
 		variants["until "+text] = withField(fieldValidity, element(tagSequence, date("100101000000Z"), date(text)))
 	}
-	judgeAtEachPlace(t, variants)
+	compareAtEachChainPosition(t, variants)
 }
 
 func TestUnusualCertFieldsVerifyLikeGo(t *testing.T) {
@@ -252,7 +253,7 @@ func TestUnusualCertFieldsVerifyLikeGo(t *testing.T) {
 			variants[fmt.Sprint("extension ", id, " ", value)] = withExtension(id, fromHex(value))
 		}
 	}
-	judgeAtEachPlace(t, variants)
+	compareAtEachChainPosition(t, variants)
 }
 
 func TestRSASignatureParametersAreVerifiedLikeGo(t *testing.T) {
@@ -277,7 +278,7 @@ func TestRSASignatureParametersAreVerifiedLikeGo(t *testing.T) {
 			}
 		}
 	}
-	judgeAsGo(t, []*made{ca}, clients)
+	requireSameVerdictsAsGo(t, []*made{ca}, clients)
 }
 
 func TestUnusualNamesUnderConstraintsVerifyLikeGo(t *testing.T) {
@@ -295,8 +296,8 @@ func TestUnusualNamesUnderConstraintsVerifyLikeGo(t *testing.T) {
 		}
 		for constraint, issuer := range issuers {
 			for _, name := range names {
-				own := withExtension(idAlternativeNames, element(tagSequence, element(tag, name)))
-				clients[fmt.Sprintf("type %x, %s, name %q", tag, constraint, name)] = forge(issuer, "a", false, own)
+				altNames := withExtension(idAlternativeNames, element(tagSequence, element(tag, name)))
+				clients[fmt.Sprintf("type %x, %s, name %q", tag, constraint, name)] = forge(issuer, "a", false, altNames)
 			}
 		}
 	}
@@ -313,30 +314,30 @@ func TestUnusualNamesUnderConstraintsVerifyLikeGo(t *testing.T) {
 		"u@B.test", `"u"@b.test`, `\u@b.test`, `"u v"@b.test`, "u v@b.test", "u..v@b.test", "u%!@b.test", "u@*.test",
 		"u@v@b.test", "u@", `""@b.test`,
 	})
-	inBytes := func(all ...string) []string {
-		for i, digits := range all {
-			all[i] = string(fromHex(digits))
+	decodeAll := func(values ...string) []string {
+		for i, digits := range values {
+			values[i] = string(fromHex(digits))
 		}
-		return all
+		return values
 	}
 	zeros := strings.Repeat("00", 15)
-	compare(tagIP, inBytes("0a000000ff000000", "0a000001fffffffe", "0000000000000000", "fd"+zeros+"fe"+zeros),
-		inBytes("0a000000", "0a000002", "0b000000", "fc"+zeros, zeros+"01"))
+	compare(tagIP, decodeAll("0a000000ff000000", "0a000001fffffffe", "0000000000000000", "fd"+zeros+"fe"+zeros),
+		decodeAll("0a000000", "0a000002", "0b000000", "fc"+zeros, zeros+"01"))
 	// Go ignores constraints on directory names and on registered identifiers, unless they are critical.
 	for _, subtree := range []string{"3004a4023000", "300388012a"} {
 		constraint := withExtension(idConstraints, element(tagSequence, element(tagPermitted, fromHex(subtree))))
 		clients["constraint "+subtree] = forge(forge(ca, "middle", true, constraint), "a", false, variant{})
 	}
-	judgeAsGo(t, []*made{ca}, clients)
+	requireSameVerdictsAsGo(t, []*made{ca}, clients)
 }
 
 // The CAs have few names and keys, and sign each other at random. So there are loops, namesakes and several paths.
 func TestCrossSignedCAPathsAreVerifiedLikeGo(t *testing.T) {
 	t.Parallel()
-	dice := seeded.New(seeded.NewPCG(Seed(t), 2))
+	rng := seeded.New(seeded.NewPCG(Seed(t), 2))
 	limits := []change{
 		func(*x509.Certificate) {},
-		func(c *x509.Certificate) { c.MaxPathLen = 1 + dice.IntN(3) },
+		func(c *x509.Certificate) { c.MaxPathLen = 1 + rng.IntN(3) },
 		func(c *x509.Certificate) { c.MaxPathLenZero = true },
 		func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) },
 		func(c *x509.Certificate) { c.ExcludedDNSDomains = []string{"ca.test"} },
@@ -347,13 +348,13 @@ func TestCrossSignedCAPathsAreVerifiedLikeGo(t *testing.T) {
 	for number := range 5 {
 		holders = append(holders, root(fmt.Sprint(number%4), p256(), func(c *x509.Certificate) { c.MaxPathLen = 3 }))
 	}
-	anyHolder := func() *made { return holders[dice.IntN(len(holders))] }
+	anyHolder := func() *made { return holders[rng.IntN(len(holders))] }
 	clients := map[string]*made{}
 	for number := range GateOrAll(150, 3000) {
 		var sent []*made
-		for range dice.IntN(10) {
+		for range rng.IntN(10) {
 			holder := anyHolder()
-			sent = append(sent, anyHolder().sign(holder.cert.Subject.CommonName, holder.key, authority, limits[dice.IntN(len(limits))]))
+			sent = append(sent, anyHolder().sign(holder.cert.Subject.CommonName, holder.key, authority, limits[rng.IntN(len(limits))]))
 		}
 		clients[fmt.Sprint("chain ", number)] = anyHolder().sign("a", p256()).with(sent...)
 	}
@@ -365,15 +366,15 @@ func TestCrossSignedCAPathsAreVerifiedLikeGo(t *testing.T) {
 			clients[fmt.Sprint("depth ", depth)] = issuer.sign("a", p256())
 		}
 	}
-	judgeAsGo(t, []*made{holders[0], deep}, clients)
+	requireSameVerdictsAsGo(t, []*made{holders[0], deep}, clients)
 }
 
 func TestMutatedCertificatesAreVerifiedLikeGo(t *testing.T) {
 	t.Parallel()
-	dice := seeded.New(seeded.NewPCG(Seed(t), 3))
+	rng := seeded.New(seeded.NewPCG(Seed(t), 3))
 	names := element(tagSequence, element(tagHost, "*.b.test"), element(tagURI, "s://u@a.b.test:1/p?q#f"),
 		element(tagEmail, "u.v@b.test"), element(tagIP, "\x0a\x00\x00\x01"))
-	rich := func(c *x509.Certificate) {
+	withManyExtensions := func(c *x509.Certificate) {
 		c.NotBefore = time.Date(2001, 2, 3, 4, 5, 6, 0, time.UTC)
 		c.NotAfter = c.NotBefore.AddDate(200, 0, 0)
 		c.SubjectKeyId = []byte{1}
@@ -388,25 +389,25 @@ func TestMutatedCertificatesAreVerifiedLikeGo(t *testing.T) {
 		withExtension(idAlternativeNames, names).template(c)
 	}
 	var edit string
-	changed := variant{template: rich, fields: func(fields [][]byte) [][]byte {
-		position := []int{fieldValidity, fieldSubject, fieldExtensions, fieldExtensions, fieldExtensions}[dice.IntN(5)]
+	changed := variant{template: withManyExtensions, fields: func(fields [][]byte) [][]byte {
+		position := []int{fieldValidity, fieldSubject, fieldExtensions, fieldExtensions, fieldExtensions}[rng.IntN(5)]
 		field := bytes.Clone(fields[position])
-		offset := dice.IntN(len(field))
-		field[offset] = []byte{field[offset] + 1, field[offset] - 1, field[offset] ^ 0x20, byte(dice.IntN(256))}[dice.IntN(4)]
+		offset := rng.IntN(len(field))
+		field[offset] = []byte{field[offset] + 1, field[offset] - 1, field[offset] ^ 0x20, byte(rng.IntN(256))}[rng.IntN(4)]
 		edit = fmt.Sprintf("byte %d of %x", offset, field)
 		fields[position] = field
 		return fields
 	}}
 	ca := root("ca", p256())
-	middle := forge(ca, "middle", true, variant{template: rich})
+	intermediate := forge(ca, "middle", true, variant{template: withManyExtensions})
 	clients := map[string]*made{}
 	for range GateOrAll(150, 5000) {
-		leaf := forge(middle, "a", false, changed)
+		leaf := forge(intermediate, "a", false, changed)
 		clients["leaf: "+edit] = leaf
-		leaf = forge(forge(ca, "middle", true, changed), "a", false, variant{template: rich})
+		leaf = forge(forge(ca, "middle", true, changed), "a", false, variant{template: withManyExtensions})
 		clients["intermediate: "+edit] = leaf
 	}
-	judgeAsGo(t, []*made{ca}, clients)
+	requireSameVerdictsAsGo(t, []*made{ca}, clients)
 }
 
 func TestCommonNameOfAnyStringTypeIdentifiesUserAndPeer(t *testing.T) {
@@ -437,12 +438,12 @@ func TestCommonNameOfAnyStringTypeIdentifiesUserAndPeer(t *testing.T) {
 		for isHolder, clients := range map[bool]map[string]*made{true: holders, false: others} {
 			for name, client := range clients {
 				config := trusting(ca, client, tls.VersionTLS13)
-				_, asMember := getTLS(c, "https://"+c.Server.Peer+"/version", config, false)
+				_, peerErr := getTLS(c, "https://"+c.Server.Peer+"/version", config, false)
 				conn := c.Server.Dial(c, grpc.WithTransportCredentials(credentials.NewTLS(config)))
-				_, asUser := pb.NewKVClient(conn).Put(c.Context(), &pb.PutRequest{Key: []byte("a")})
-				c.NoteUnder(name, fmt.Sprint(asUser))
-				if (asMember == nil) != isHolder || (asUser == nil) != isHolder {
-					c.Errorf("%s: as a member %v, as a user %v", name, asMember, asUser)
+				_, clientErr := pb.NewKVClient(conn).Put(c.Context(), &pb.PutRequest{Key: []byte("a")})
+				c.NoteUnder(name, fmt.Sprint(clientErr))
+				if (peerErr == nil) != isHolder || (clientErr == nil) != isHolder {
+					c.Errorf("%s: as a member %v, as a user %v", name, peerErr, clientErr)
 				}
 			}
 		}

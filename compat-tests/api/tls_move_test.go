@@ -19,13 +19,13 @@ import (
 )
 
 // tlsSettings is a config file that gives the clients or the peers TLS with these certificates.
-func tlsSettings(t *testing.T, side string, own *made, trusted ...*made) string {
+func tlsSettings(t *testing.T, side string, cert *made, trusted ...*made) string {
 	files := newFolder(t)
-	chain := own.pem()
-	for _, issuer := range own.rest {
+	chain := cert.pem()
+	for _, issuer := range cert.rest {
 		chain = append(chain, issuer.pem()...)
 	}
-	key := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: need(x509.MarshalPKCS8PrivateKey(own.key))})
+	key := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: need(x509.MarshalPKCS8PrivateKey(cert.key))})
 	url := "https://" + FreePort(t)
 	return files.write("etcd.yaml", fmt.Appendf(nil,
 		"listen-%[1]s-urls: %[2]s\nadvertise-client-urls: %[2]s\n"+
@@ -50,14 +50,14 @@ func TestMigrateCheckReportsCertificatesOnlyEtcdAccepts(t *testing.T) {
 	NeedsEtched(t)
 	// etcd looks up the host of a learner, so the test has its own name server.
 	WithNames(t, func(*Names) {
-		alone := stoppedMember(t)
+		standalone := stoppedMember(t)
 		inCluster := stoppedMember(t, "https://"+FreePort(t))
 		oddHost := stoppedMember(t, "https://etcd.1:2380")
 		ca := root("ca", p256())
 		weak := root("weak", rsaKey(1024))
 		small := root("small", curve(elliptic.P224()))
-		sound := ca.sign("a", p256())
-		belowWeak := ca.sign("middle", weak.key, authority).sign("a", p256())
+		valid := ca.sign("a", p256())
+		signedByWeak := ca.sign("middle", weak.key, authority).sign("a", p256())
 		mapped := forge(ca.sign("middle", p256(), authority, func(c *x509.Certificate) {
 			c.ExcludedIPRanges = []*net.IPNet{{IP: net.IP{10, 0, 0, 0}, Mask: net.CIDRMask(8, 32)}}
 		}), "a", false, withExtension(idAlternativeNames, element(tagSequence, element(tagIP, []byte(net.IPv4(10, 0, 0, 1))))))
@@ -65,17 +65,17 @@ func TestMigrateCheckReportsCertificatesOnlyEtcdAccepts(t *testing.T) {
 			name, data, settings, words string
 			passes                      bool
 		}{
-			{"sound clients", alone, tlsSettings(t, "client", sound, ca), "", true},
-			{"sound members", inCluster, tlsSettings(t, "peer", sound, ca), "", true},
-			{"only a weak CA", alone, tlsSettings(t, "client", sound, weak), "TLS for clients: .*ca.pem: the RSA key has 1024 bits", false},
-			{"only P-224", alone, tlsSettings(t, "client", sound, small), "TLS for clients: .*ca.pem: the curve P-224", false},
-			{"one weak CA", alone, tlsSettings(t, "client", sound, weak, ca), "not usable.*weak.*1024 bits", true},
-			{"a weak own key", alone, tlsSettings(t, "client", ca.sign("a", weak.key), ca), "1024 bits", false},
+			{"sound clients", standalone, tlsSettings(t, "client", valid, ca), "", true},
+			{"sound members", inCluster, tlsSettings(t, "peer", valid, ca), "", true},
+			{"only a weak CA", standalone, tlsSettings(t, "client", valid, weak), "TLS for clients: .*ca.pem: the RSA key has 1024 bits", false},
+			{"only P-224", standalone, tlsSettings(t, "client", valid, small), "TLS for clients: .*ca.pem: the curve P-224", false},
+			{"one weak CA", standalone, tlsSettings(t, "client", valid, weak, ca), "not usable.*weak.*1024 bits", true},
+			{"a weak own key", standalone, tlsSettings(t, "client", ca.sign("a", weak.key), ca), "1024 bits", false},
 			{"a weak root", inCluster, tlsSettings(t, "peer", weak.sign("a", p256()), weak, ca), "TLS for members: .*1024 bits", false},
-			{"a weak intermediate", inCluster, tlsSettings(t, "peer", belowWeak, ca), "TLS for members: .*1024 bits", false},
-			{"no other member", alone, tlsSettings(t, "peer", belowWeak, ca), "", true},
+			{"a weak intermediate", inCluster, tlsSettings(t, "peer", signedByWeak, ca), "TLS for members: .*1024 bits", false},
+			{"no other member", standalone, tlsSettings(t, "peer", signedByWeak, ca), "", true},
 			{"a mapped address", inCluster, tlsSettings(t, "peer", mapped, ca), "TLS for members: .*IPv4-mapped", false},
-			{"a numeric label", oddHost, tlsSettings(t, "peer", sound, ca), "etcd.1:2380.* is not a valid DNS name", false},
+			{"a numeric label", oddHost, tlsSettings(t, "peer", valid, ca), "etcd.1:2380.* is not a valid DNS name", false},
 		} {
 			check := exec.Command(Binary("etchedutl"), "migrate", "--check", "--data-dir", row.data, "--settings", row.settings)
 			output, err := check.CombinedOutput()

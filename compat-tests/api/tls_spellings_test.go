@@ -39,7 +39,7 @@ func reencoding(encode func(label string, der []byte) string) spelling {
 }
 
 func pemSpellings() map[string]spelling {
-	all := map[string]spelling{
+	spellings := map[string]spelling{
 		"plain":             func(block string) string { return block },
 		"twice":             func(block string) string { return block + block },
 		"truncated":         func(block string) string { return block[:len(block)/2] + "\n" },
@@ -59,21 +59,21 @@ func pemSpellings() map[string]spelling {
 		}),
 	}
 	for _, label := range []string{"TRUSTED $2", "X509 $2", "ECDSA $2", "Ed25519 $2", "RSA $2", "ENCRYPTED $2", "$2 ", "ca", ""} {
-		all[fmt.Sprintf("label %q", label)] = replacing(`(BEGIN|END) (.*?)-----`, "$1 "+label+"-----")
+		spellings[fmt.Sprintf("label %q", label)] = replacing(`(BEGIN|END) (.*?)-----`, "$1 "+label+"-----")
 	}
 	for _, header := range []string{"Comment: a\n\n", "a:b\nc: \xe9\n", "\nComment: a\n", "Comment: a\n more!\n\n"} {
-		all[fmt.Sprintf("header %q", header)] = replacing(`-----BEGIN .*\n`, "${0}"+header)
+		spellings[fmt.Sprintf("header %q", header)] = replacing(`-----BEGIN .*\n`, "${0}"+header)
 	}
 	for _, end := range []string{"\r\n", "\r", "\r\r\n", " \n", "\t\r\n", "\n\n", " ", `\n`} {
-		all[fmt.Sprintf("line end %q", end)] = replacing(`\n`, end)
+		spellings[fmt.Sprintf("line end %q", end)] = replacing(`\n`, end)
 	}
 	for _, end := range []string{"", "\r", "\x00", " # a\n", "\n\x00\n", "\n\x1a", "\ntext\n"} {
-		all[fmt.Sprintf("last line end %q", end)] = replacing(`\n$`, end)
+		spellings[fmt.Sprintf("last line end %q", end)] = replacing(`\n$`, end)
 	}
 	for _, start := range []string{"\ufeff", "\ufeff\n", " ", "\n\n", "Bag Attributes\n    name: \xe9\n", "# -----BEGIN here\n", "-----BEGIN NOTE-----\n"} {
-		all[fmt.Sprintf("after %q", start)] = func(block string) string { return start + block }
+		spellings[fmt.Sprintf("after %q", start)] = func(block string) string { return start + block }
 	}
-	return all
+	return spellings
 }
 
 // keyEncodings returns the DER structures in which a key can be written.
@@ -81,13 +81,13 @@ func keyEncodings(key any) map[string][]byte {
 	pkcs8 := need(x509.MarshalPKCS8PrivateKey(key))
 	// Windows adds this key usage attribute.
 	attributes := fromHex("a00d300b0603551d0f310403020080")
-	all := map[string][]byte{"PKCS8": pkcs8, "PKCS8 with attributes": element(tagSequence, append(children(pkcs8), attributes)...)}
+	encodings := map[string][]byte{"PKCS8": pkcs8, "PKCS8 with attributes": element(tagSequence, append(children(pkcs8), attributes)...)}
 	switch key := key.(type) {
 	case *rsa.PrivateKey:
-		all["PKCS1"] = x509.MarshalPKCS1PrivateKey(key)
+		encodings["PKCS1"] = x509.MarshalPKCS1PrivateKey(key)
 	case *ecdsa.PrivateKey:
-		all["SEC1"] = need(x509.MarshalECPrivateKey(key))
-		fields := children(all["SEC1"])
+		encodings["SEC1"] = need(x509.MarshalECPrivateKey(key))
+		fields := children(encodings["SEC1"])
 		outer := children(pkcs8)
 		wrap := func(inner []byte) []byte {
 			return element(tagSequence, outer[0], outer[1], element(asn1.TagOctetString, inner))
@@ -95,13 +95,13 @@ func keyEncodings(key any) map[string][]byte {
 		withScalar := func(scalar ...[]byte) []byte {
 			return element(tagSequence, fields[0], element(asn1.TagOctetString, scalar...), fields[2], fields[3])
 		}
-		all["SEC1 without public key"] = element(tagSequence, fields[:3]...)
-		all["SEC1 with padded scalar"] = withScalar([]byte{0}, need(key.Bytes()))
-		all["SEC1 with short scalar"] = withScalar(bytes.TrimLeft(need(key.Bytes()), "\x00"))
-		all["PKCS8 without public key"] = wrap(element(tagSequence, fields[:2]...))
-		all["PKCS8 with inner curve"] = wrap(all["SEC1"])
+		encodings["SEC1 without public key"] = element(tagSequence, fields[:3]...)
+		encodings["SEC1 with padded scalar"] = withScalar([]byte{0}, need(key.Bytes()))
+		encodings["SEC1 with short scalar"] = withScalar(bytes.TrimLeft(need(key.Bytes()), "\x00"))
+		encodings["PKCS8 without public key"] = wrap(element(tagSequence, fields[:2]...))
+		encodings["PKCS8 with inner curve"] = wrap(encodings["SEC1"])
 	}
-	return all
+	return encodings
 }
 
 func keyWithLeadingZero(c elliptic.Curve) *ecdsa.PrivateKey {
@@ -113,7 +113,7 @@ func keyWithLeadingZero(c elliptic.Curve) *ecdsa.PrivateKey {
 }
 
 // crlEncodings returns variants of a DER list with one entry. Neither server checks the signature.
-func crlEncodings(list, another []byte) map[string][]byte {
+func crlEncodings(list, otherList []byte) map[string][]byte {
 	const issuer, thisUpdate, nextUpdate, entries, extensions = 2, 3, 4, 5, 6
 	outer := children(list)
 	fields := children(outer[0])
@@ -127,9 +127,9 @@ func crlEncodings(list, another []byte) map[string][]byte {
 		return with(entries, element(tagSequence, element(tagSequence, parts...), element(tagSequence, entry...)))
 	}
 	serial := fromHex("020101")
-	all := map[string][]byte{
-		"two lists":              slices.Concat(list, another),
-		"then PEM":               slices.Concat(list, []byte("\n"+pemText("X509 CRL", another))),
+	encodings := map[string][]byte{
+		"two lists":              slices.Concat(list, otherList),
+		"then PEM":               slices.Concat(list, []byte("\n"+pemText("X509 CRL", otherList))),
 		"truncated":              list[:len(list)-1],
 		"after a BOM":            slices.Concat([]byte("\ufeff"), list),
 		"version 1":              with(0, nil),
@@ -145,15 +145,15 @@ func crlEncodings(list, another []byte) map[string][]byte {
 		"odd invalidity date":    afterEntry(serial, entry[1], fromHex("300b30090603551d1804020500")),
 	}
 	for _, suffix := range []string{"", "\n", "\r\n", "\x00\x00", " text\n"} {
-		all[fmt.Sprintf("followed by %q", suffix)] = slices.Concat(list, []byte(suffix))
+		encodings[fmt.Sprintf("followed by %q", suffix)] = slices.Concat(list, []byte(suffix))
 	}
 	for text, tag := range map[string]byte{
 		"2601020304Z": asn1.TagUTCTime, "260102030405+0100": asn1.TagUTCTime,
 		"00010101000000Z": asn1.TagGeneralizedTime, "99991231235959Z": asn1.TagGeneralizedTime,
 		"20260102030405-0800": asn1.TagGeneralizedTime,
 	} {
-		all["issued at "+text] = with(thisUpdate, element(tag, text))
-		all["revoked at "+text] = afterEntry(serial, element(tag, text))
+		encodings["issued at "+text] = with(thisUpdate, element(tag, text))
+		encodings["revoked at "+text] = afterEntry(serial, element(tag, text))
 	}
-	return all
+	return encodings
 }

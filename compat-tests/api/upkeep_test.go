@@ -17,13 +17,13 @@ import (
 
 // deleteAndCompact removes all that fillUp has put, with its history.
 func deleteAndCompact(t *testing.T, kv pb.KVClient) {
-	gone, err := kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("full/"), RangeEnd: []byte("full0")})
+	deleted, err := kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("full/"), RangeEnd: []byte("full0")})
 	require.NoError(t, err)
-	_, err = kv.Compact(t.Context(), &pb.CompactionRequest{Revision: gone.Header.Revision})
+	_, err = kv.Compact(t.Context(), &pb.CompactionRequest{Revision: deleted.Header.Revision})
 	require.NoError(t, err)
 }
 
-func takesWrites(t *testing.T, kv pb.KVClient) bool {
+func acceptsWrites(t *testing.T, kv pb.KVClient) bool {
 	_, err := kv.Put(t.Context(), &pb.PutRequest{Key: []byte("k")})
 	return err == nil
 }
@@ -57,7 +57,7 @@ func TestFullStoreRecoversAndShrinksAfterDeleteAndCompact(t *testing.T) {
 			require.Less(t, fillUp(t.Context(), t, kv, 9000), 9000)
 			require.Greater(t, size(), int64(20<<20))
 			deleteAndCompact(t, kv)
-			Within(t, time.Minute, "a write", func() bool { return takesWrites(t, kv) })
+			Within(t, time.Minute, "a write", func() bool { return acceptsWrites(t, kv) })
 			Within(t, time.Minute, "a small file", func() bool { return size() < 4<<20 })
 		})
 	}
@@ -71,7 +71,7 @@ func TestNoSpaceAlarmClearsAfterRestartWithLargerQuota(t *testing.T) {
 	server.Stop(t)
 	server.RestartWith(t, "--quota-backend-bytes=20000000")
 	kv := pb.NewKVClient(server.Dial(t))
-	Within(t, time.Minute, "a write", func() bool { return takesWrites(t, kv) })
+	Within(t, time.Minute, "a write", func() bool { return acceptsWrites(t, kv) })
 }
 
 // The file shrinks later than an alarm would end.
@@ -83,35 +83,35 @@ func TestAlarmStaysWithoutAutoDisarm(t *testing.T) {
 	require.Less(t, fillUp(t.Context(), t, kv, 400), 400)
 	deleteAndCompact(t, kv)
 	Within(t, time.Minute, "a copy", func() bool { return len(server.Lines("finished defragmenting directory")) > 0 })
-	require.False(t, takesWrites(t, kv))
+	require.False(t, acceptsWrites(t, kv))
 }
 
 func TestStoreIsCheckedAtStartupAndLaterCorruptReadStopsServer(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	server := Start(t, Etched)
-	kv, mark := pb.NewKVClient(server.Dial(t)), []byte("a value to find")
+	kv, marker := pb.NewKVClient(server.Dial(t)), []byte("a value to find")
 	// A miss in redb's cache evicts only from its own stripe, so any one page can stay cached for good. All values are
 	// damaged, and they are more than the cache holds.
 	value := make([]byte, 100_000)
 	for number := range 400 {
 		_, _ = rand.Read(value)
-		copy(value, mark)
+		copy(value, marker)
 		_, err := kv.Put(t.Context(), &pb.PutRequest{Key: fmt.Append(nil, number), Value: value})
 		require.NoError(t, err)
 	}
 	server.Stop(t)
 	server.Restart(t)
 	Within(t, time.Minute, "the end of the check", func() bool {
-		answer, err := http.Get(server.URL() + "/metrics")
+		response, err := http.Get(server.URL() + "/metrics")
 		require.NoError(t, err)
-		defer answer.Body.Close()
-		body, err := io.ReadAll(answer.Body)
+		defer response.Body.Close()
+		body, err := io.ReadAll(response.Body)
 		require.NoError(t, err)
 		return strings.Contains(string(body), "\netched_store_check_progress_ratio 1\n") &&
 			!strings.Contains(string(body), "\netched_store_check_completed_timestamp_seconds 0\n")
 	})
-	damageFile(t, server, mark)
+	damageFile(t, server, marker)
 	maintenance := pb.NewMaintenanceClient(server.Dial(t))
 	Within(t, time.Minute, "the end", func() bool {
 		_, _ = maintenance.HashKV(t.Context(), &pb.HashKVRequest{})

@@ -13,8 +13,8 @@ import (
 
 func TestSlowResumedWatcherSurvivesCompaction(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		const last = 101
-		for range last - 1 {
+		const lastRevision = 101
+		for range lastRevision - 1 {
 			c.Put("k", string(make([]byte, 80_000)))
 		}
 		// With a fixed window, the client's library buffers almost nothing.
@@ -29,8 +29,8 @@ func TestSlowResumedWatcherSurvivesCompaction(t *testing.T) {
 		c.Eventually("the server has read the history", func() bool {
 			return Metric(c, c.Server, "etcd_debugging_mvcc_slow_watcher_total") == 0
 		})
-		Call(c, c.KV.Compact, &pb.CompactionRequest{Revision: last})
-		for next := int64(2); next <= last; {
+		Call(c, c.KV.Compact, &pb.CompactionRequest{Revision: lastRevision})
+		for next := int64(2); next <= lastRevision; {
 			response, err := stream.Recv()
 			require.NoError(c, err)
 			require.False(c, response.Canceled, "before revision %d", next)
@@ -46,7 +46,7 @@ func TestRepeatedCompactedWatchesAreThrottled(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Put("k", "1")
 		Call(c, c.KV.Compact, &pb.CompactionRequest{Revision: c.Put("k", "2").Header.Revision})
-		began := time.Now()
+		start := time.Now()
 		for range 10 {
 			s := c.OpenWatch()
 			s.Create("created", &pb.WatchCreateRequest{Key: []byte("k"), StartRevision: 2})
@@ -55,6 +55,6 @@ func TestRepeatedCompactedWatchesAreThrottled(t *testing.T) {
 			s.End()
 		}
 		// Both servers answer ten times a second. A busy machine only makes them slower.
-		require.Greater(c, time.Since(began), 700*time.Millisecond)
+		require.Greater(c, time.Since(start), 700*time.Millisecond)
 	})
 }

@@ -21,13 +21,13 @@ func TestMemberRenewsLeasesRightAfterSnapshotInstall(t *testing.T) {
 	last := client(t, members[2])
 	lease, err := last.Grant(soon(t), 600)
 	require.NoError(t, err)
-	reconnect := separate(t, relays, members[2], id(t, members[2]))
+	reconnect := partition(t, relays, members[2], id(t, members[2]))
 	for range 3 {
 		for range 10 {
-			succeeds(t, soon(t), first.Put, &pb.PutRequest{Key: []byte("k")})
+			mustCall(t, soon(t), first.Put, &pb.PutRequest{Key: []byte("k")})
 		}
 		// A leader keeps the entries that its store's file lacks. Hash writes them to that file.
-		succeeds(t, soon(t), first.Hash, &pb.HashRequest{})
+		mustCall(t, soon(t), first.Hash, &pb.HashRequest{})
 	}
 	defer hang(t, members[0], "log")()
 	defer hang(t, members[1], "log")()

@@ -25,9 +25,9 @@ func TestEveryMemberListsKeysOfLargeLease(t *testing.T) {
 		require.NoError(t, err)
 	}
 	for _, member := range members {
-		answer, err := client(t, member).TimeToLive(soon(t), lease.ID, clientv3.WithAttachedKeys())
+		response, err := client(t, member).TimeToLive(soon(t), lease.ID, clientv3.WithAttachedKeys())
 		require.NoError(t, err, member.Name())
-		require.Equal(t, keys, len(answer.Keys), member.Name())
+		require.Equal(t, keys, len(response.Keys), member.Name())
 	}
 }
 
@@ -35,11 +35,11 @@ func TestEveryMemberListsKeysOfLargeLease(t *testing.T) {
 func TestMemberWithDisallowedCNLogsPeerTLSAlert(t *testing.T) {
 	t.Parallel()
 	authority := NewAuthority(t)
-	good, other := authority.Sign(t, "good"), authority.Sign(t, "other")
+	allowed, other := authority.Sign(t, "good"), authority.Sign(t, "other")
 	for _, kind := range []Kind{Etcd, Etched} {
 		t.Run(string(kind), func(t *testing.T) {
 			t.Parallel()
-			cluster := PrepareCluster(t, []Kind{kind, kind, kind}, "--peer-cert-file="+good.CertFile, "--peer-key-file="+good.KeyFile,
+			cluster := PrepareCluster(t, []Kind{kind, kind, kind}, "--peer-cert-file="+allowed.CertFile, "--peer-key-file="+allowed.KeyFile,
 				"--peer-trusted-ca-file="+authority.File, "--peer-client-cert-auth", "--peer-cert-allowed-cn=good")
 			refused := cluster.Members[2]
 			cluster.BeginWithout(t, refused)

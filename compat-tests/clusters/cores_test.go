@@ -24,24 +24,24 @@ func TestLeaseSurvivesRenewalStalledOnSecondaryNetworkThread(t *testing.T) {
 		_, err := leases.LeaseLeases(soon(t), &pb.LeaseLeasesRequest{})
 		require.NoError(t, err)
 	}
-	further := []string{}
+	extraThreads := []string{}
 	for number := 1; number < 12; number++ {
-		further = append(further, fmt.Sprint("network-", number))
+		extraThreads = append(extraThreads, fmt.Sprint("network-", number))
 	}
 	renewals, err := leases.LeaseKeepAlive(t.Context())
 	require.NoError(t, err)
 	lease, err := leases.LeaseGrant(soon(t), &pb.LeaseGrantRequest{TTL: leaseSeconds})
 	require.NoError(t, err)
-	goOn := hang(t, server, further...)
+	resume := hang(t, server, extraThreads...)
 	require.NoError(t, renewals.Send(&pb.LeaseKeepAliveRequest{ID: lease.ID}))
 	// This is the slow disk. It takes longer than the lease lasts.
 	time.Sleep((leaseSeconds + 2) * time.Second)
-	goOn()
+	resume()
 	response, err := renewals.Recv()
 	require.NoError(t, err)
 	require.EqualValues(t, leaseSeconds, response.TTL)
 	Within(t, time.Minute, "the lease expires without renewals", func() bool {
-		left, err := leases.LeaseLeases(soon(t), &pb.LeaseLeasesRequest{})
-		return err == nil && len(left.Leases) == 0
+		remaining, err := leases.LeaseLeases(soon(t), &pb.LeaseLeasesRequest{})
+		return err == nil && len(remaining.Leases) == 0
 	})
 }

@@ -66,8 +66,8 @@ func TestPausedMemberDropsJSONWritesOfDisconnectedClients(t *testing.T) {
 	lead(t, members, members[0])
 	paused, key := members[2], []byte("k")
 	s := dialServices(t, paused)
-	succeeds(t, soon(t), s.LeaseGrant, &pb.LeaseGrantRequest{ID: 1, TTL: 600})
-	written := succeeds(t, soon(t), s.Put, &pb.PutRequest{Key: key, Lease: 1}).Header.Revision
+	mustCall(t, soon(t), s.LeaseGrant, &pb.LeaseGrantRequest{ID: 1, TTL: 600})
+	written := mustCall(t, soon(t), s.Put, &pb.PutRequest{Key: key, Lease: 1}).Header.Revision
 
 	stopProcess(t, paused)
 	writes := map[string]net.Conn{}
@@ -92,7 +92,7 @@ func TestPausedMemberDropsJSONWritesOfDisconnectedClients(t *testing.T) {
 	}
 	assert.Equal(t, http.StatusOK, readHTTPStatus(t, read))
 	assert.Equal(t, http.StatusOK, readHTTPStatus(t, awaited))
-	require.Equal(t, written, succeeds(t, soon(t), s.Range, &pb.RangeRequest{Key: key}).Header.Revision)
+	require.Equal(t, written, mustCall(t, soon(t), s.Range, &pb.RangeRequest{Key: key}).Header.Revision)
 	WithinSlowly(t, time.Minute, "a response on a half-closed connection", func() bool {
 		return readHTTPStatus(t, postJSONAndClose(t, paused, "kv/put", "", jsonObject{"key": key})) == http.StatusOK
 	})
@@ -104,13 +104,13 @@ func TestJSONUnlockWaitingForTokenIsCanceledOnDisconnect(t *testing.T) {
 	c := startLaggingCluster(t)
 	root := c.follower.enableAuth(t)
 	c.lag(t, root)
-	token := succeeds(t, soon(t), c.leader.Authenticate, &pb.AuthenticateRequest{Name: "root", Password: "secret"}).Token
+	token := mustCall(t, soon(t), c.leader.Authenticate, &pb.AuthenticateRequest{Name: "root", Password: "secret"}).Token
 	awaited := postJSON(t, c.members[2], "kv/put", token, jsonObject{"key": []byte("awaited")})
 	unlock := postJSONAndClose(t, c.members[2], "lock/unlock", token, jsonObject{"key": []byte("k")})
 	require.Equal(t, statusCanceled, readHTTPStatus(t, unlock))
 	c.narrow(0)
 	require.Equal(t, http.StatusOK, readHTTPStatus(t, awaited))
-	require.Len(t, succeeds(t, root, c.follower.Range, &pb.RangeRequest{Key: []byte("k")}).Kvs, 1)
+	require.Len(t, mustCall(t, root, c.follower.Range, &pb.RangeRequest{Key: []byte("k")}).Kvs, 1)
 }
 
 func TestJSONWriteOfDisconnectedClientIsNotReproposed(t *testing.T) {
@@ -124,6 +124,6 @@ func TestJSONWriteOfDisconnectedClientIsNotReproposed(t *testing.T) {
 	lead(t, c.members[:2], c.members[1])
 	require.Equal(t, statusCanceled, readHTTPStatus(t, write))
 	c.narrow(0)
-	succeeds(t, soon(t), c.follower.Put, &pb.PutRequest{Key: []byte("k")})
-	require.Empty(t, succeeds(t, soon(t), c.follower.Range, &pb.RangeRequest{Key: key}).Kvs)
+	mustCall(t, soon(t), c.follower.Put, &pb.PutRequest{Key: []byte("k")})
+	require.Empty(t, mustCall(t, soon(t), c.follower.Range, &pb.RangeRequest{Key: key}).Kvs)
 }

@@ -18,7 +18,7 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-const noticed = "the leader has closed its connections"
+const leaderClosedLine = "the leader has closed its connections"
 
 // writers put values of their own in a loop, without a retry. Half of them require a leader, as Kubernetes does.
 type writers struct {
@@ -54,10 +54,10 @@ func (w *writers) write(c *clientv3.Client, number int, key string) {
 	if number%2 == 0 {
 		ctx = clientv3.WithRequireLeader(ctx)
 	}
-	began := time.Now()
+	start := time.Now()
 	_, err := c.Put(ctx, key, "v")
 	w.mu.Lock()
-	w.longest = max(w.longest, time.Since(began))
+	w.longest = max(w.longest, time.Since(start))
 	if err == nil {
 		w.acknowledged[number] = append(w.acknowledged[number], key)
 	} else {
@@ -88,18 +88,18 @@ func (w *writers) end() {
 }
 
 // expectOnce ends the writers. Each acknowledged write must be there, and no key was written twice.
-func (w *writers) expectOnce(t *testing.T, at *Server, prefix string) {
+func (w *writers) expectOnce(t *testing.T, server *Server, prefix string) {
 	t.Helper()
 	w.end()
-	all, err := client(t, at).Get(soon(t), prefix+"/", clientv3.WithPrefix(), clientv3.WithKeysOnly())
+	stored, err := client(t, server).Get(soon(t), prefix+"/", clientv3.WithPrefix(), clientv3.WithKeysOnly())
 	require.NoError(t, err)
-	there := map[string]bool{}
-	for _, kv := range all.Kvs {
+	present := map[string]bool{}
+	for _, kv := range stored.Kvs {
 		require.EqualValues(t, 1, kv.Version, "%s", kv.Key)
-		there[string(kv.Key)] = true
+		present[string(kv.Key)] = true
 	}
 	for _, key := range slices.Concat(w.acknowledged...) {
-		require.True(t, there[key], key)
+		require.True(t, present[key], key)
 	}
 }
 
@@ -114,31 +114,31 @@ func term(t *testing.T, s *Server) uint64 {
 func TestFollowerClientsSeeNoErrorsWhenLeaderIsKilled(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	const election = 8 * time.Second
-	members := StartCluster(t, []Kind{Etched, Etched, Etched}, fmt.Sprint("--election-timeout=", election.Milliseconds())).Members
+	const electionTimeout = 8 * time.Second
+	members := StartCluster(t, []Kind{Etched, Etched, Etched}, fmt.Sprint("--election-timeout=", electionTimeout.Milliseconds())).Members
 	kills, _ := strconv.Atoi(os.Getenv("ETCHED_KILLS"))
 	var waits []time.Duration
 	for range max(kills, 3) {
-		old := leader(t, members)
-		others, prefix := without(members, old), fmt.Sprint("term-", term(t, old))
+		oldLeader := leader(t, members)
+		others, prefix := without(members, oldLeader), fmt.Sprint("term-", term(t, oldLeader))
 		follower := client(t, others[0])
 		lease := leased(t, follower)
 		w := startWriters(t, others, prefix)
-		began := time.Now()
-		old.Kill()
+		start := time.Now()
+		oldLeader.Kill()
 		_, err := follower.KeepAliveOnce(soon(t), lease)
 		require.NoError(t, err)
-		left, err := follower.TimeToLive(soon(t), lease)
+		ttl, err := follower.TimeToLive(soon(t), lease)
 		require.NoError(t, err)
-		require.Positive(t, left.TTL)
+		require.Positive(t, ttl.TTL)
 		_, err = follower.Get(soon(t), "leased")
 		require.NoError(t, err)
-		require.Less(t, time.Since(began), election-time.Second, "no election timeout has passed")
+		require.Less(t, time.Since(start), electionTimeout-time.Second, "no election timeout has passed")
 		w.await(t)
 		w.expectOnce(t, others[0], prefix)
 		require.Empty(t, w.errors)
 		waits = append(waits, w.longest)
-		old.Restart(t)
+		oldLeader.Restart(t)
 	}
 	slices.Sort(waits)
 	t.Logf("the longest wait at each of %d kills: median %v, p95 %v, maximum %v",
@@ -149,15 +149,15 @@ func TestWritesLostByFrozenLeaderAreAppliedOnce(t *testing.T) {
 	t.Parallel()
 	each(t, func(t *testing.T, kinds []Kind) {
 		members := StartCluster(t, kinds).Members
-		old := members[0]
-		lead(t, members, old)
+		oldLeader := members[0]
+		lead(t, members, oldLeader)
 		w := startWriters(t, members[1:], "frozen")
-		require.NoError(t, syscall.Kill(old.Pid(), syscall.SIGSTOP))
+		require.NoError(t, syscall.Kill(oldLeader.Pid(), syscall.SIGSTOP))
 		w.await(t)
 		// It finds the old proposals in its connections.
-		require.NoError(t, syscall.Kill(old.Pid(), syscall.SIGCONT))
-		put(t, client(t, old), "after", "v")
-		w.expectOnce(t, old, "frozen")
+		require.NoError(t, syscall.Kill(oldLeader.Pid(), syscall.SIGCONT))
+		put(t, client(t, oldLeader), "after", "v")
+		w.expectOnce(t, oldLeader, "frozen")
 		if !slices.ContainsFunc(members, (*Server).Real) {
 			require.Empty(t, w.errors)
 		}
@@ -168,11 +168,11 @@ func TestElectionWaitsForTimeoutWithoutFastFailover(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, []Kind{Etched, Etched, Etched}, "--feature-gates=FastFailover=false").Members
-	old := leader(t, members)
-	old.Kill()
-	for _, s := range without(members, old) {
+	oldLeader := leader(t, members)
+	oldLeader.Kill()
+	for _, s := range without(members, oldLeader) {
 		put(t, client(t, s), "key", "v")
-		require.NotContains(t, s.Log(), noticed)
+		require.NotContains(t, s.Log(), leaderClosedLine)
 	}
 }
 
@@ -180,7 +180,7 @@ func TestElectionWaitsForTimeoutWithoutFastFailover(t *testing.T) {
 func TestResetLinksAndRestartedProxiesCauseNoElectionAndLoseNoWrite(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	span, _ := time.ParseDuration(os.Getenv("ETCHED_RESETS_FOR"))
+	duration, _ := time.ParseDuration(os.Getenv("ETCHED_RESETS_FOR"))
 	cluster := PrepareCluster(t, []Kind{Etched, Etched, Etched}, "--election-timeout=5000")
 	relays := cluster.Relay(t)
 	cluster.Begin(t)
@@ -188,7 +188,7 @@ func TestResetLinksAndRestartedProxiesCauseNoElectionAndLoseNoWrite(t *testing.T
 	first := leader(t, members)
 	before, w := term(t, first), startWriters(t, members, "reset")
 	rounds := 0
-	for began := time.Now(); rounds < 3 || time.Since(began) < span; rounds++ {
+	for start := time.Now(); rounds < 3 || time.Since(start) < duration; rounds++ {
 		relays[members[rand.Intn(len(members))]].Reset()
 		w.await(t)
 		relays[first].Stop()
@@ -212,16 +212,16 @@ func TestMemberWithAvoidLeadershipTransfersLeadership(t *testing.T) {
 	small := members[0]
 	small.Stop(t)
 	small.RestartWith(t, "--feature-gates=AvoidLeadership=true")
-	willing := func() (found *Server) {
+	findCandidate := func() (found *Server) {
 		Within(t, time.Minute, "a willing leader", func() bool {
 			found = leader(t, members)
 			return found != small
 		})
 		return found
 	}
-	_, err := client(t, willing()).MoveLeader(soon(t), id(t, small))
+	_, err := client(t, findCandidate()).MoveLeader(soon(t), id(t, small))
 	require.NoError(t, err)
-	willing()
+	findCandidate()
 	awaitLine(t, small, "this member avoids the leadership")
 }
 

@@ -37,18 +37,18 @@ func TestFirstStartListensBeforeContactingPeers(t *testing.T) {
 		t.Run(string(kind), func(t *testing.T) {
 			t.Parallel()
 			s := PrepareCluster(t, []Kind{kind}, "--election-timeout=10000").Members[0]
-			var lock sync.Mutex
-			var asked []string
+			var mu sync.Mutex
+			var requested []string
 			var statuses []int
 			refused, hasStarted := 0, false
 			peer := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, request *http.Request) {
-				lock.Lock()
-				defer lock.Unlock()
+				mu.Lock()
+				defer mu.Unlock()
 				w.WriteHeader(http.StatusServiceUnavailable)
 				if hasStarted = hasStarted || strings.HasPrefix(request.URL.Path, "/raft"); hasStarted {
 					return
 				}
-				asked = append(asked, request.URL.Path)
+				requested = append(requested, request.URL.Path)
 				if connection, err := net.Dial("tcp", s.Peer); err != nil {
 					refused++
 				} else {
@@ -63,14 +63,14 @@ func TestFirstStartListensBeforeContactingPeers(t *testing.T) {
 			s.Launch(t, fmt.Sprintf("--initial-cluster=%s=%s,other=%s", s.Name(), s.PeerURL(), peer.URL))
 			defer s.Kill()
 			Within(t, time.Minute, "a raft stream", func() bool {
-				lock.Lock()
-				defer lock.Unlock()
+				mu.Lock()
+				defer mu.Unlock()
 				return hasStarted
 			})
-			require.Contains(t, asked, "/members")
-			require.Zero(t, refused, asked)
+			require.Contains(t, requested, "/members")
+			require.Zero(t, refused, requested)
 			if !s.Real() {
-				require.Equal(t, []string{"/etched/status", "/members"}, asked[:2])
+				require.Equal(t, []string{"/etched/status", "/members"}, requested[:2])
 				require.Equal(t, []int{http.StatusServiceUnavailable, http.StatusServiceUnavailable}, statuses)
 			}
 		})
@@ -169,7 +169,7 @@ func TestEtcdJoinsAfterContactingMemberWithoutWAL(t *testing.T) {
 	reader := client(t, last)
 	Within(t, 2*time.Minute, "a read", func() bool {
 		require.True(t, last.Alive(), last.Log())
-		found, err := reader.Get(soon(t), "key")
-		return err == nil && found.Count == 1
+		response, err := reader.Get(soon(t), "key")
+		return err == nil && response.Count == 1
 	})
 }

@@ -38,7 +38,7 @@ func startContainers(t *testing.T, kinds ...Kind) *containers {
 	for number, s := range c.members {
 		c.launch(s, 2+number)
 	}
-	c.allWrite(c.members...)
+	c.requireWrites(c.members...)
 	return c
 }
 
@@ -76,35 +76,35 @@ func (c *containers) stop(s *Server) {
 	c.publishNames()
 }
 
-func (c *containers) allWrite(members ...*Server) {
+func (c *containers) requireWrites(members ...*Server) {
 	for _, s := range members {
 		put(c.T, client(c.T, s), "k", "v")
 	}
 }
 
-// untilProbed repeats a call until the members have had the time to probe each address that they know.
-func (c *containers) untilProbed(s *Server, call func(*testing.T, *clientv3.Client, string, string)) {
+// repeatUntilProbed repeats a call until the members have had the time to probe each address that they know.
+func (c *containers) repeatUntilProbed(s *Server, call func(*testing.T, *clientv3.Client, string, string)) {
 	caller := client(c.T, s)
 	repeatFor(c.T, 5*time.Second, func() { call(c.T, caller, "k", "v") })
 }
 
-// besideStranger lets another server take the address of the first member. That returns at a new one, and leads.
-func besideStranger(t *testing.T, kind Kind, prepare func(c *containers, stranger *Server) []string) {
+// withForeignServer lets another server take the address of the first member. That returns at a new one, and leads.
+func withForeignServer(t *testing.T, kind Kind, prepare func(c *containers, foreign *Server) []string) {
 	t.Parallel()
 	NeedsEtched(t)
 	WithNames(t, func(*Names) {
 		c := startContainers(t, kind, Etched, Etched)
-		moved, stranger := c.members[0], PrepareCluster(t, []Kind{kind}).Members[0]
+		moved, foreign := c.members[0], PrepareCluster(t, []Kind{kind}).Members[0]
 		lead(t, c.members, c.members[1])
 		c.stop(moved)
-		stranger.Launch(t, append(prepare(c, stranger), listenAt(2))...)
-		c.allWrite(stranger)
+		foreign.Launch(t, append(prepare(c, foreign), listenAt(2))...)
+		c.requireWrites(foreign)
 		// Without a write, the history of a copy does not contradict that of the cluster yet.
-		c.untilProbed(c.members[1], get)
+		c.repeatUntilProbed(c.members[1], get)
 		c.launch(moved, 5)
-		c.allWrite(c.members...)
+		c.requireWrites(c.members...)
 		lead(t, c.members, moved)
-		renewsEverywhere(t, c.members)
+		requireRenewalAtEachMember(t, c.members)
 	})
 }
 
@@ -113,17 +113,17 @@ func asOwnCluster(_ *containers, s *Server) []string {
 }
 
 func TestLeaseRenewalsAvoidOtherClusterAtOldAddress(t *testing.T) {
-	besideStranger(t, Etched, asOwnCluster)
+	withForeignServer(t, Etched, asOwnCluster)
 }
 
 func TestLeaseRenewalsAvoidOtherEtcdAtOldEtcdLeaderAddress(t *testing.T) {
-	besideStranger(t, Etcd, asOwnCluster)
+	withForeignServer(t, Etcd, asOwnCluster)
 }
 
 // The copy has the ids of the member and of its cluster, and says that all others were removed.
 func TestClonedMemberAtOldAddressGetsNoRenewalsAndRemovesNoMember(t *testing.T) {
-	besideStranger(t, Etched, func(c *containers, stranger *Server) []string {
-		require.NoError(t, exec.Command("cp", "-a", "--sparse=always", c.members[0].DataDir, filepath.Dir(stranger.DataDir)).Run())
+	withForeignServer(t, Etched, func(c *containers, foreign *Server) []string {
+		require.NoError(t, exec.Command("cp", "-a", "--sparse=always", c.members[0].DataDir, filepath.Dir(foreign.DataDir)).Run())
 		return append(c.identity(c.members[0]), "--force-new-cluster")
 	})
 }
@@ -136,10 +136,10 @@ func TestMembersServeAfterSwappingAddresses(t *testing.T) {
 		c.stop(c.members[0])
 		c.stop(c.members[1])
 		c.launch(c.members[1], 2)
-		c.allWrite(c.members[1])
-		c.untilProbed(c.members[2], put)
+		c.requireWrites(c.members[1])
+		c.repeatUntilProbed(c.members[2], put)
 		c.launch(c.members[0], 3)
-		c.allWrite(c.members...)
-		renewsEverywhere(t, c.members)
+		c.requireWrites(c.members...)
+		requireRenewalAtEachMember(t, c.members)
 	})
 }

@@ -32,9 +32,9 @@ func TestLeaderShutdownDoesNotWaitForDeadTransferees(t *testing.T) {
 	for _, s := range without(members, last) {
 		s.Kill()
 	}
-	began := time.Now()
+	start := time.Now()
 	last.Ended(t)
-	require.Less(t, time.Since(began), 5*time.Second, "the request timeout is 11 s")
+	require.Less(t, time.Since(start), 5*time.Second, "the request timeout is 11 s")
 }
 
 //test:timed
@@ -71,17 +71,17 @@ func TestLeaseRenewalsContinueWhileShutdownWaitsForClient(t *testing.T) {
 }
 
 // stopWithWaitingLock sends SIGTERM to the leader while a Lock call waits there, and returns when it has begun to stop.
-func stopWithWaitingLock(t *testing.T, members []*Server, q *lockQueue) (stopping *Server, open *grpc.ClientConn, won <-chan error) {
+func stopWithWaitingLock(t *testing.T, members []*Server, q *lockQueue) (stopping *Server, conn *grpc.ClientConn, acquired <-chan error) {
 	stopping = leader(t, members)
-	won, cancel := q.call(stopping, q.waiter)
+	acquired, cancel := q.call(stopping, q.waiter)
 	t.Cleanup(cancel)
 	Eventually(t, "the waiter's key", func() bool { return q.version() == 1 })
-	open = stopping.Dial(t)
-	_, err := pb.NewMaintenanceClient(open).Status(soon(t), &pb.StatusRequest{})
+	conn = stopping.Dial(t)
+	_, err := pb.NewMaintenanceClient(conn).Status(soon(t), &pb.StatusRequest{})
 	require.NoError(t, err)
 	require.NoError(t, syscall.Kill(stopping.Pid(), syscall.SIGTERM))
 	Eventually(t, "the signal", func() bool { return strings.Contains(stopping.Log(), "received signal") })
-	return stopping, open, won
+	return stopping, conn, acquired
 }
 
 //test:timed
@@ -97,13 +97,13 @@ func TestShutdownKeepsServingUntilPendingLockIsAcquired(t *testing.T) {
 				strings.NewReader(`{"create_request": {"key": "eA=="}}`))
 			require.NoError(t, err)
 			defer watch.Body.Close()
-			stopping, open, won := stopWithWaitingLock(t, members, q)
+			stopping, conn, acquired := stopWithWaitingLock(t, members, q)
 			require.Never(t, func() bool {
-				_, err := pb.NewKVClient(open).Put(soon(t), &pb.PutRequest{Key: []byte("key")})
-				return err != nil || len(won) > 0
+				_, err := pb.NewKVClient(conn).Put(soon(t), &pb.PutRequest{Key: []byte("key")})
+				return err != nil || len(acquired) > 0
 			}, 500*time.Millisecond, 10*time.Millisecond, "a write has failed, or the Lock has ended")
 			q.release()
-			require.NoError(t, <-won)
+			require.NoError(t, <-acquired)
 			stopping.Ended(t)
 			require.EqualValues(t, 1, q.version(), "the winner keeps its key")
 		})
@@ -118,21 +118,21 @@ func TestLockRequestedDuringShutdownIsAcquired(t *testing.T) {
 	other := without(members, leader(t, members))[0]
 	early := newLockQueue(t, other, "early-lock")
 	late := newLockQueue(t, other, "late-lock")
-	stopping, open, wonEarly := stopWithWaitingLock(t, members, early)
+	stopping, conn, earlyAcquired := stopWithWaitingLock(t, members, early)
 	Eventually(t, "a new leader", func() bool {
-		status, err := pb.NewMaintenanceClient(open).Status(soon(t), &pb.StatusRequest{})
+		status, err := pb.NewMaintenanceClient(conn).Status(soon(t), &pb.StatusRequest{})
 		require.NoError(t, err)
 		return status.Leader != 0 && status.Leader != status.Header.MemberId
 	})
-	wonLate, cancel := late.wait(stopping)
+	lateAcquired, cancel := late.wait(stopping)
 	defer cancel()
 
 	early.release()
-	require.NoError(t, <-wonEarly)
-	require.True(t, open.WaitForStateChange(soon(t), connectivity.Ready), "the stop closes idle connections")
-	require.Never(t, func() bool { return len(wonLate) > 0 }, 500*time.Millisecond, 10*time.Millisecond, "the Lock has ended")
+	require.NoError(t, <-earlyAcquired)
+	require.True(t, conn.WaitForStateChange(soon(t), connectivity.Ready), "the stop closes idle connections")
+	require.Never(t, func() bool { return len(lateAcquired) > 0 }, 500*time.Millisecond, 10*time.Millisecond, "the Lock has ended")
 	late.release()
-	require.NoError(t, <-wonLate)
+	require.NoError(t, <-lateAcquired)
 	stopping.Ended(t)
 }
 
@@ -149,7 +149,7 @@ func TestShutdownDoesNotFailKeepAliveOnce(t *testing.T) {
 		renewed <- err
 	}()
 	Eventually(t, "a stream", func() bool {
-		return strings.Contains(page(members[1], "/metrics"),
+		return strings.Contains(httpBody(members[1], "/metrics"),
 			`grpc_server_started_total{grpc_method="LeaseKeepAlive",grpc_service="etcdserverpb.Lease",grpc_type="bidi_stream"} 1`)
 	})
 	c.SetEndpoints(members[0].Client, members[1].Client)

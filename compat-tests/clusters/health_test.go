@@ -26,10 +26,10 @@ func TestAllMembersAreUnhealthyWhileQuorumDisksHang(t *testing.T) {
 	_, err := client(t, first).Put(soon(t), "k", "v")
 	require.Error(t, err)
 	for _, s := range members {
-		Within(t, time.Minute, "an impaired member", func() bool { return strings.Contains(page(s, "/metrics"), `reason="stalled",state="impaired"`) })
-		require.Contains(t, page(s, "/health"), `"health":"false"`)
+		Within(t, time.Minute, "an impaired member", func() bool { return strings.Contains(httpBody(s, "/metrics"), `reason="stalled",state="impaired"`) })
+		require.Contains(t, httpBody(s, "/health"), `"health":"false"`)
 		require.False(t, isReady(s))
-		require.Equal(t, "ok\n", page(s, "/livez"), "a restart cures no disk")
+		require.Equal(t, "ok\n", httpBody(s, "/livez"), "a restart cures no disk")
 	}
 	for _, resume := range resumes {
 		resume()
@@ -52,9 +52,9 @@ func TestAbandonedRequestsAreCountedInMetrics(t *testing.T) {
 	} {
 		before := Metric(t, members[0], name)
 		Eventually(t, name, func() bool {
-			brief, cancel := context.WithTimeout(t.Context(), time.Second)
+			shortCtx, cancel := context.WithTimeout(t.Context(), time.Second)
 			defer cancel()
-			require.Error(t, call(brief))
+			require.Error(t, call(shortCtx))
 			return Metric(t, members[0], name) > before
 		})
 	}

@@ -17,78 +17,79 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-// anyChange spares a test the five seconds for which members must be connected before a change of the membership.
-const anyChange = "--strict-reconfig-check=false"
+// noStrictReconfig spares a test the five seconds for which members must be connected before a change of the
+// membership.
+const noStrictReconfig = "--strict-reconfig-check=false"
 
 var (
-	joiningNearby   = []setup{{joins: true}, {joins: true, secure: true}}
-	joiningAnywhere = []setup{{joins: true}, {joins: true, secure: true, distant: true}}
+	nearbyJoinSetups = []setup{{joins: true}, {joins: true, secure: true}}
+	allJoinSetups    = []setup{{joins: true}, {joins: true, secure: true, distant: true}}
 )
 
-func listedAt(t *testing.T, s *Server) (ids []uint64) {
+func listedMemberIDs(t *testing.T, s *Server) (ids []uint64) {
 	t.Helper()
-	answer, err := as(t, s, "root").MemberList(soon(t))
+	response, err := as(t, s, "root").MemberList(soon(t))
 	require.NoError(t, err)
-	for _, member := range answer.Members {
+	for _, member := range response.Members {
 		ids = append(ids, member.ID)
 	}
 	return ids
 }
 
-func removeByHand(t *testing.T, by, s *Server) {
+func removeManually(t *testing.T, via, s *Server) {
 	t.Helper()
-	c := as(t, by, "root")
-	answer, err := c.MemberList(soon(t))
+	c := as(t, via, "root")
+	response, err := c.MemberList(soon(t))
 	require.NoError(t, err)
-	for _, member := range answer.Members {
+	for _, member := range response.Members {
 		if member.PeerURLs[0] == s.PeerURL() {
-			untilAccepted(t, func(ctx context.Context) (any, error) { return c.MemberRemove(ctx, member.ID) })
+			retryUntilAccepted(t, func(ctx context.Context) (any, error) { return c.MemberRemove(ctx, member.ID) })
 		}
 	}
 }
 
-func addByHand(t *testing.T, by, s *Server, asLearner bool) uint64 {
+func addManually(t *testing.T, via, s *Server, asLearner bool) uint64 {
 	t.Helper()
-	c := as(t, by, "root")
+	c := as(t, via, "root")
 	add := c.MemberAdd
 	if asLearner {
 		add = c.MemberAddAsLearner
 	}
-	return untilAccepted(t, func(ctx context.Context) (*clientv3.MemberAddResponse, error) {
+	return retryUntilAccepted(t, func(ctx context.Context) (*clientv3.MemberAddResponse, error) {
 		return add(ctx, []string{s.PeerURL()})
 	}).Member.ID
 }
 
 func TestEmptyMemberListingOnlyItselfJoinsPeersThatContactIt(t *testing.T) {
-	inSetups(t, joiningAnywhere, func(t *testing.T, u setup) {
+	forEachSetup(t, allJoinSetups, func(t *testing.T, u setup) {
 		members := u.start(t, 3).Members
 		first := members[0]
 		loseData(t, first)
 		first.Launch(t, "--initial-cluster="+first.Name()+"="+first.PeerURL())
-		allServe(t, "first", first)
+		requireAllServe(t, "first", first)
 		setKey(t, first, "later")
-		allServe(t, "later", members...)
+		requireAllServe(t, "later", members...)
 	})
 }
 
 // The first member of a grown cluster still has the flags of a single server, and these give the same ids again.
 func TestWipedFirstMemberStopsServingWhenOldClusterContactsIt(t *testing.T) {
-	inSetups(t, []setup{{}, {secure: true, distant: true}}, func(t *testing.T, u setup) {
-		cluster := u.start(t, 1, anyChange)
+	forEachSetup(t, []setup{{}, {secure: true, distant: true}}, func(t *testing.T, u setup) {
+		cluster := u.start(t, 1, noStrictReconfig)
 		first := cluster.Members[0]
 		for range 2 {
 			next := cluster.Prepare(t, Etched)
-			addByHand(t, first, next, false)
+			addManually(t, first, next, false)
 			// It exits if it asks a follower that has not applied the addition yet.
-			allServe(t, "first", cluster.Members[1:]...)
+			requireAllServe(t, "first", cluster.Members[1:]...)
 			cluster.Join(t, next)
-			allServe(t, "first", next)
+			requireAllServe(t, "first", next)
 		}
 		loseData(t, first)
 		first.Launch(t)
-		Within(t, time.Minute, "its standby", func() bool { return len(first.Lines(standby)) > 0 })
-		staysOut(t, first, "another history")
-		allServe(t, "first", cluster.Members[1:]...)
+		Within(t, time.Minute, "its standby", func() bool { return len(first.Lines(standbyLine)) > 0 })
+		requireStandby(t, first, "another history")
+		requireAllServe(t, "first", cluster.Members[1:]...)
 	})
 }
 
@@ -101,40 +102,40 @@ func TestStoreWithoutWALPreventsEmptyMembersFromBootstrapping(t *testing.T) {
 	loseData(t, members[1:]...)
 	require.NoError(t, os.RemoveAll(logOf(last)))
 	last.Launch(t)
-	staysOut(t, last)
+	requireStandby(t, last)
 	launchAll(t, members[1:]...)
 	for _, s := range slices.Backward(members) {
-		staysOut(t, s, "etchedutl recover")
+		requireStandby(t, s, "etchedutl recover")
 	}
-	stillHas(t, last, "first", "--without-log")
+	requireRecoverableValue(t, last, "first", "--without-log")
 }
 
 func TestAddedMemberStartsWithoutQuorumOrClusterToken(t *testing.T) {
-	inSetups(t, joiningNearby, func(t *testing.T, u setup) {
-		cluster := u.start(t, 1, "--initial-cluster-token=ours", anyChange)
+	forEachSetup(t, nearbyJoinSetups, func(t *testing.T, u setup) {
+		cluster := u.start(t, 1, "--initial-cluster-token=ours", noStrictReconfig)
 		for _, asLearner := range []bool{u.secure, !u.secure} {
 			next := cluster.Prepare(t, Etched)
-			given := addByHand(t, cluster.Members[0], next, asLearner)
+			assignedID := addManually(t, cluster.Members[0], next, asLearner)
 			cluster.Members = append(cluster.Members, next)
 			next.Launch(t, "--initial-cluster="+cluster.Initial(), "--initial-cluster-state=existing", "--initial-cluster-token=etcd-cluster")
-			allServe(t, "first", cluster.Members...)
-			require.Contains(t, listedAt(t, next), given)
+			requireAllServe(t, "first", cluster.Members...)
+			require.Contains(t, listedMemberIDs(t, next), assignedID)
 		}
 	})
 }
 
 func TestPromotingAutoPromotedLearnerSucceeds(t *testing.T) {
-	inSetups(t, joiningNearby, func(t *testing.T, u setup) {
-		cluster := u.start(t, 1, anyChange)
+	forEachSetup(t, nearbyJoinSetups, func(t *testing.T, u setup) {
+		cluster := u.start(t, 1, noStrictReconfig)
 		first := cluster.Members[0]
-		voter := listedAt(t, first)[0]
+		voter := listedMemberIDs(t, first)[0]
 		// The first promotion goes to the leader, and the second to a follower.
-		for asked := range 2 {
+		for attempt := range 2 {
 			next := cluster.Prepare(t, Etched)
-			learner := addByHand(t, first, next, true)
+			learner := addManually(t, first, next, true)
 			cluster.Join(t, next)
-			allServe(t, "first", next)
-			_, err := as(t, cluster.Members[asked], "root").MemberPromote(soon(t), learner)
+			requireAllServe(t, "first", next)
+			_, err := as(t, cluster.Members[attempt], "root").MemberPromote(soon(t), learner)
 			require.NoError(t, err)
 		}
 		_, err := as(t, first, "root").MemberPromote(soon(t), voter)
@@ -144,65 +145,65 @@ func TestPromotingAutoPromotedLearnerSucceeds(t *testing.T) {
 
 //test:long
 func TestRemovedMemberCannotRejoinUntilAddedAgain(t *testing.T) {
-	inSetups(t, joiningAnywhere, func(t *testing.T, u setup) {
-		members := u.start(t, 2, anyChange).Members
-		stays, removed := members[0], members[1]
-		removeByHand(t, stays, removed)
+	forEachSetup(t, allJoinSetups, func(t *testing.T, u setup) {
+		members := u.start(t, 2, noStrictReconfig).Members
+		remaining, removed := members[0], members[1]
+		removeManually(t, remaining, removed)
 		for _, state := range []string{"new", "existing"} {
 			loseData(t, removed)
 			removed.Launch(t, "--initial-cluster-state="+state)
-			staysOut(t, removed, "etcdctl member add")
-			require.Len(t, listedAt(t, stays), 1)
+			requireStandby(t, removed, "etcdctl member add")
+			require.Len(t, listedMemberIDs(t, remaining), 1)
 			// The removal is remembered after a restart.
-			stays.Stop(t)
-			stays.Restart(t)
+			remaining.Stop(t)
+			remaining.Restart(t)
 		}
-		addByHand(t, stays, removed, false)
-		allServe(t, "first", members...)
+		addManually(t, remaining, removed, false)
+		requireAllServe(t, "first", members...)
 	})
 }
 
 //test:long
 func TestWrongMountNeverReplacesQuorumAndCanBeUndone(t *testing.T) {
-	inSetups(t, joiningAnywhere, func(t *testing.T, u setup) {
+	forEachSetup(t, allJoinSetups, func(t *testing.T, u setup) {
 		members := u.start(t, 3).Members
 		unmount := func(s *Server) {
 			s.Stop(t)
 			s.Launch(t, "--data-dir="+filepath.Join(filepath.Dir(s.DataDir), "below-the-mount"))
 		}
 		unmount(members[0])
-		allServe(t, "first", members...)
+		requireAllServe(t, "first", members...)
 		if !u.secure {
 			// The member that was replaced has to know of the limit too.
 			lead(t, members, members[0])
 		}
 		unmount(members[1])
-		staysOut(t, members[1], "within a day")
+		requireStandby(t, members[1], "within a day")
 		setKey(t, members[2], "later")
 		killAll(members...)
 		for _, s := range members {
 			s.Launch(t, "--data-dir="+s.DataDir)
 		}
-		allServe(t, "later", members...)
+		requireAllServe(t, "later", members...)
 	})
 }
 
 func TestMissingWALDirFlagIsReportedAndReplacesNothing(t *testing.T) {
-	inSetups(t, []setup{{}, {joins: true}}, func(t *testing.T, u setup) {
+	forEachSetup(t, []setup{{}, {joins: true}}, func(t *testing.T, u setup) {
 		size := 1
 		if u.joins {
 			size = 3
 		}
 		s := u.start(t, size, "--wal-dir=<data>-log").Members[0]
-		before := listedAt(t, s)
+		before := listedMemberIDs(t, s)
 		s.Stop(t)
 		log := s.Refused(t, "--wal-dir=")
 		start, _, isNamed := strings.Cut(log[strings.LastIndex(log, "\n")+1:], "--wal-dir")
 		require.True(t, isNamed, start)
 		require.NotRegexp(t, "restore|member remove|away", start)
 		s.Restart(t)
-		allServe(t, "first", s)
-		require.Equal(t, before, listedAt(t, s))
+		requireAllServe(t, "first", s)
+		require.Equal(t, before, listedMemberIDs(t, s))
 	})
 }
 
@@ -219,20 +220,20 @@ func TestJoinSecretIsRequiredToJoin(t *testing.T) {
 	for _, wrong := range [][]string{nil, {secret + "-mistyped"}} {
 		next.SetEnv(wrong...)
 		next.Launch(t, "--initial-cluster="+cluster.Initial())
-		staysOut(t, next, "ETCHED_JOIN_SECRET differs")
-		require.Len(t, listedAt(t, first), 1)
+		requireStandby(t, next, "ETCHED_JOIN_SECRET differs")
+		require.Len(t, listedMemberIDs(t, first), 1)
 		next.Kill()
 	}
 	next.SetEnv(secret)
 	next.Launch(t)
-	allServe(t, "first", next)
+	requireAllServe(t, "first", next)
 	require.NotContains(t, first.Log()+next.Log(), "the-secret-of-this-test")
 }
 
 func TestClusterUpgradedFromAnEarlierReleaseAcceptsNewMember(t *testing.T) {
 	t.Parallel()
 	Needs(t, "$ETCHED_OLD_BIN")
-	cluster := StartCluster(t, slices.Repeat([]Kind{"etched_old"}, 3), anyChange)
+	cluster := StartCluster(t, slices.Repeat([]Kind{"etched_old"}, 3), noStrictReconfig)
 	put(t, client(t, cluster.Members[0]), "key", "first")
 	for _, s := range cluster.Members {
 		s.Stop(t)
@@ -240,24 +241,24 @@ func TestClusterUpgradedFromAnEarlierReleaseAcceptsNewMember(t *testing.T) {
 		s.Restart(t)
 	}
 	next := cluster.Prepare(t, Etched)
-	addByHand(t, cluster.Members[0], next, false)
-	allServe(t, "first", cluster.Members...)
+	addManually(t, cluster.Members[0], next, false)
+	requireAllServe(t, "first", cluster.Members...)
 	cluster.Join(t, next)
 	next.Stop(t)
 	next.Restart(t)
-	allServe(t, "first", cluster.Members...)
+	requireAllServe(t, "first", cluster.Members...)
 }
 
 func TestRejectedLearnerStaysRejectedOnReplayWithHigherLimit(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	cluster := setup{}.start(t, 1, anyChange)
+	cluster := setup{}.start(t, 1, noStrictReconfig)
 	first := cluster.Members[0]
-	addByHand(t, first, cluster.Prepare(t, Etched), true)
+	addManually(t, first, cluster.Prepare(t, Etched), true)
 	_, err := as(t, first, "root").MemberAddAsLearner(t.Context(), []string{cluster.Prepare(t, Etched).PeerURL()})
 	require.ErrorContains(t, err, "too many learner members")
 	first.Kill()
 	first.Launch(t, "--max-learners=2")
-	allServe(t, "first", first)
-	require.Len(t, listedAt(t, first), 2)
+	requireAllServe(t, "first", first)
+	require.Len(t, listedMemberIDs(t, first), 2)
 }

@@ -90,7 +90,7 @@ func TestJSONUnlockRespondsOnHalfClosedConnection(t *testing.T) {
 	conn := sendJSON(t, member, "lock/unlock", "lock/1")
 	require.NoError(t, conn.CloseWrite())
 	require.Equal(t, http.StatusOK, readHTTPStatus(t, conn))
-	left, err := client(t, member).Get(soon(t), "lock/1")
+	remaining, err := client(t, member).Get(soon(t), "lock/1")
 	require.NoError(t, err)
-	require.Empty(t, left.Kvs)
+	require.Empty(t, remaining.Kvs)
 }

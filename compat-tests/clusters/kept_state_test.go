@@ -23,9 +23,9 @@ func writeUntilSnapshotIsNeeded(t *testing.T, ctx context.Context, leader *Serve
 	first := dialServices(t, leader)
 	for range 3 {
 		// A leader keeps the entries that its store's file lacks. Hash writes them to that file.
-		succeeds(t, ctx, first.Hash, &pb.HashRequest{})
+		mustCall(t, ctx, first.Hash, &pb.HashRequest{})
 		for range 10 {
-			succeeds(t, ctx, first.Put, &pb.PutRequest{Key: []byte("k")})
+			mustCall(t, ctx, first.Put, &pb.PutRequest{Key: []byte("k")})
 		}
 	}
 }
@@ -48,12 +48,12 @@ func TestSnapshotInstallInvalidatesTokensOfChangedUsers(t *testing.T) {
 	first, last, lastID := dialServices(t, members[0]), dialServices(t, members[2]), id(t, members[2])
 	last.addUsers(t)
 	root, admin, app := last.enableAuth(t), last.login(t, "admin"), last.login(t, "app")
-	reconnect := separate(t, relays, members[2], lastID)
-	succeeds(t, root, first.UserChangePassword, &pb.AuthUserChangePasswordRequest{Name: "admin", Password: "new"})
-	succeeds(t, root, first.UserDelete, &pb.AuthUserDeleteRequest{Name: "app"})
+	reconnect := partition(t, relays, members[2], lastID)
+	mustCall(t, root, first.UserChangePassword, &pb.AuthUserChangePasswordRequest{Name: "admin", Password: "new"})
+	mustCall(t, root, first.UserDelete, &pb.AuthUserDeleteRequest{Name: "app"})
 	rejoinBySnapshot(t, root, members, reconnect)
-	for _, former := range []context.Context{admin, app} {
-		require.ErrorIs(t, asked(last.Range, &pb.RangeRequest{Key: []byte("k")})(former), rpctypes.ErrGRPCInvalidAuthToken)
+	for _, staleCtx := range []context.Context{admin, app} {
+		require.ErrorIs(t, asked(last.Range, &pb.RangeRequest{Key: []byte("k")})(staleCtx), rpctypes.ErrGRPCInvalidAuthToken)
 	}
 }
 
@@ -63,7 +63,7 @@ func TestWriteCommittedDuringSnapshotInstallSucceeds(t *testing.T) {
 	members, relays := behindRelays(t, threeEtched, 0, StableLeader, "--snapshot-catchup-entries=5")
 	first, last := dialServices(t, members[0]), dialServices(t, members[2])
 	sameHash(t, members)
-	reconnect := separate(t, relays, members[2], id(t, members[2]))
+	reconnect := partition(t, relays, members[2], id(t, members[2]))
 	writeUntilSnapshotIsNeeded(t, t.Context(), members[0])
 	// The member cannot restart until the snapshot's record is in its WAL.
 	resumeLog := sync.OnceFunc(hang(t, members[2], "log"))
@@ -74,11 +74,11 @@ func TestWriteCommittedDuringSnapshotInstallSucceeds(t *testing.T) {
 	results := make(chan error, 2)
 	go func() { results <- asked(last.Put, &pb.PutRequest{Key: key.Key})(t.Context()) }()
 	go func() { results <- asked(last.Range, key)(t.Context()) }()
-	Eventually(t, "the commit of the write", func() bool { return succeeds(t, soon(t), first.Range, key).Count == 1 })
+	Eventually(t, "the commit of the write", func() bool { return mustCall(t, soon(t), first.Range, key).Count == 1 })
 	resumeLog()
 	require.NoError(t, <-results)
 	require.NoError(t, <-results)
-	require.EqualValues(t, 1, succeeds(t, soon(t), last.Range, key).Kvs[0].Version)
+	require.EqualValues(t, 1, mustCall(t, soon(t), last.Range, key).Kvs[0].Version)
 }
 
 func TestWriteContainedInSnapshotIsNotReproposed(t *testing.T) {
@@ -92,11 +92,11 @@ func TestWriteContainedInSnapshotIsNotReproposed(t *testing.T) {
 	key := &pb.RangeRequest{Key: []byte("pending")}
 	result := make(chan error, 1)
 	go func() { result <- asked(last.Put, &pb.PutRequest{Key: key.Key})(t.Context()) }()
-	Eventually(t, "the commit of the write", func() bool { return succeeds(t, soon(t), first.Range, key).Count == 1 })
+	Eventually(t, "the commit of the write", func() bool { return mustCall(t, soon(t), first.Range, key).Count == 1 })
 
-	rejoinBySnapshot(t, t.Context(), members, separate(t, relays, members[2], lastID))
+	rejoinBySnapshot(t, t.Context(), members, partition(t, relays, members[2], lastID))
 	err := <-result
-	require.EqualValues(t, 1, succeeds(t, soon(t), last.Range, key).Kvs[0].Version)
+	require.EqualValues(t, 1, mustCall(t, soon(t), last.Range, key).Kvs[0].Version)
 	require.Error(t, err, "the member has never applied the entry, so it cannot know the outcome")
 }
 
@@ -106,12 +106,12 @@ func TestElectionLeaderCallWaitsForLaggingMember(t *testing.T) {
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, StableLeader).Members
 	first := leader(t, members)
-	behind := without(members, first)[0]
-	slow := dialServices(t, behind)
-	elections := electionpb.NewElectionClient(behind.Dial(t))
-	resume := sync.OnceFunc(hang(t, behind, "apply"))
+	lagging := without(members, first)[0]
+	slow := dialServices(t, lagging)
+	elections := electionpb.NewElectionClient(lagging.Dial(t))
+	resume := sync.OnceFunc(hang(t, lagging, "apply"))
 	defer resume()
-	succeeds(t, soon(t), dialServices(t, first).Put, &pb.PutRequest{Key: []byte("election/1")})
+	mustCall(t, soon(t), dialServices(t, first).Put, &pb.PutRequest{Key: []byte("election/1")})
 	ctx := streamContext(t, t.Context())
 	result := make(chan error, 1)
 	go func() { result <- asked(elections.Leader, &electionpb.LeaderRequest{Name: []byte("election")})(ctx) }()
@@ -134,7 +134,7 @@ func TestCanceledLockOrCampaignKeyIsDeletedAfterSnapshot(t *testing.T) {
 		_, cancel := q.wait(members[2])
 		queues, cancels = append(queues, q), append(cancels, cancel)
 	}
-	reconnect := separate(t, relays, members[2], id(t, members[2]))
+	reconnect := partition(t, relays, members[2], id(t, members[2]))
 	for _, cancel := range cancels {
 		cancel()
 	}
@@ -153,19 +153,19 @@ func TestPermissionRevokedBySnapshotCancelsWatchBeforeNextEvent(t *testing.T) {
 	last.addUsers(t)
 	for _, key := range []string{"open", "secret"} {
 		permission := &authpb.Permission{PermType: authpb.Permission_READ, Key: []byte(key)}
-		succeeds(t, soon(t), last.RoleGrantPermission, &pb.AuthRoleGrantPermissionRequest{Name: "app", Perm: permission})
+		mustCall(t, soon(t), last.RoleGrantPermission, &pb.AuthRoleGrantPermissionRequest{Name: "app", Perm: permission})
 	}
 	root := last.enableAuth(t)
 	app := last.login(t, "app")
 	open, secret := rawWatch(t, app, last, "open"), rawWatch(t, app, last, "secret")
 	formerAdmin := rawWatch(t, last.login(t, "admin"), last, "secret")
-	reconnect := separate(t, relays, members[2], lastID)
-	succeeds(t, root, first.RoleRevokePermission, &pb.AuthRoleRevokePermissionRequest{Role: "app", Key: []byte("secret")})
-	succeeds(t, root, first.UserDelete, &pb.AuthUserDeleteRequest{Name: "admin"})
-	succeeds(t, root, first.UserAdd, &pb.AuthUserAddRequest{Name: "admin", Password: "of another person"})
-	succeeds(t, root, first.UserGrantRole, &pb.AuthUserGrantRoleRequest{User: "admin", Role: "root"})
+	reconnect := partition(t, relays, members[2], lastID)
+	mustCall(t, root, first.RoleRevokePermission, &pb.AuthRoleRevokePermissionRequest{Role: "app", Key: []byte("secret")})
+	mustCall(t, root, first.UserDelete, &pb.AuthUserDeleteRequest{Name: "admin"})
+	mustCall(t, root, first.UserAdd, &pb.AuthUserAddRequest{Name: "admin", Password: "of another person"})
+	mustCall(t, root, first.UserGrantRole, &pb.AuthUserGrantRoleRequest{User: "admin", Role: "root"})
 	for _, key := range []string{"open", "secret"} {
-		succeeds(t, root, first.Put, &pb.PutRequest{Key: []byte(key), Value: []byte("missed")})
+		mustCall(t, root, first.Put, &pb.PutRequest{Key: []byte(key), Value: []byte("missed")})
 	}
 	rejoinBySnapshot(t, root, members, reconnect)
 

@@ -25,8 +25,8 @@ type lockClients struct {
 func startLockClients(t *testing.T, members []*Server) *lockClients {
 	t.Helper()
 	l := &lockClients{began: time.Now(), members: make([]promises.Member, len(members))}
-	for at, s := range members {
-		l.connect(t, at, s)
+	for i, s := range members {
+		l.connect(t, i, s)
 	}
 	current := func() []promises.Member {
 		l.mu.Lock()
@@ -40,12 +40,12 @@ func startLockClients(t *testing.T, members []*Server) *lockClients {
 	return l
 }
 
-func (l *lockClients) connect(t *testing.T, at int, s *Server) {
+func (l *lockClients) connect(t *testing.T, i int, s *Server) {
 	t.Helper()
 	c := client(t, s)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.members[at] = promises.Member{Name: s.Name(), Address: s.Client, Client: c, Root: c, Strict: s.Kind == Etched}
+	l.members[i] = promises.Member{Name: s.Name(), Address: s.Client, Client: c, Root: c, Strict: s.Kind == Etched}
 }
 
 // awaitWinners waits until each kind of client has won once more.
@@ -64,12 +64,12 @@ func (l *lockClients) freeze(t *testing.T, s *Server) {
 	l.awaitWinners(t)
 }
 
-func (l *lockClients) check(t *testing.T, at *Server) {
+func (l *lockClients) check(t *testing.T, server *Server) {
 	t.Helper()
 	l.Stop()
 	var newest int64
 	Within(t, time.Minute, "the newest revision", func() bool {
-		response, err := client(t, at).Get(soon(t), "any")
+		response, err := client(t, server).Get(soon(t), "any")
 		if err == nil {
 			newest = response.Header.Revision
 		}
@@ -86,9 +86,9 @@ func TestLocksAndLeasesSurviveFreezesInMixedCluster(t *testing.T) {
 	NeedsEtched(t)
 	members := StartCluster(t, []Kind{Etcd, Etched, Etched}).Members
 	clients := startLockClients(t, members)
-	for at := range 2 {
-		lead(t, members, members[at])
-		clients.freeze(t, members[1-at])
+	for i := range 2 {
+		lead(t, members, members[i])
+		clients.freeze(t, members[1-i])
 	}
 	clients.check(t, members[0])
 }
@@ -101,11 +101,11 @@ func TestRollingUpgradeFromAnEarlierReleaseKeepsLocksAndLeases(t *testing.T) {
 	const old = Kind("etched_old")
 	members := StartCluster(t, []Kind{old, old, old}).Members
 	clients := startLockClients(t, members)
-	for at, next := range members {
+	for i, next := range members {
 		next.Stop(t)
 		next.Kind = Etched
 		next.Restart(t)
-		clients.connect(t, at, next)
+		clients.connect(t, i, next)
 		// Both releases lead in each mixture.
 		lead(t, members, members[2])
 		clients.awaitWinners(t)

@@ -12,9 +12,9 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// runsPrintedGoClient checks that docs/CLIENTS.md shows the body of printedGoClient, and runs it with the files of a client.
-// It changes the working directory, so the test needs a process of its own.
-func runsPrintedGoClient(t *testing.T, folder string) {
+// runDocumentedGoClient checks that docs/CLIENTS.md shows the body of printedGoClient, and runs it with the files of a
+// client. It changes the working directory, so the test needs a process of its own.
+func runDocumentedGoClient(t *testing.T, folder string) {
 	t.Helper()
 	source, err := os.ReadFile("manual_client_test.go")
 	require.NoError(t, err)

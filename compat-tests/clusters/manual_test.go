@@ -45,19 +45,19 @@ func manualPage(t *testing.T, name string) string {
 	return string(text)
 }
 
-// printed matches `@{heading}`, or `@{heading 2}` for the second block under it.
-var printed = regexp.MustCompile(`@\{(.*?)(?: (\d))?\}`)
+// procedureRef matches `@{heading}`, or `@{heading 2}` for the second block under it.
+var procedureRef = regexp.MustCompile(`@\{(.*?)(?: (\d))?\}`)
 
 // withProcedures writes each block that the script names to a file, and puts the path in its place.
 func withProcedures(t *testing.T, script string) string {
 	t.Helper()
 	blocks, folder := procedures(t), t.TempDir()
-	return printed.ReplaceAllStringFunc(script, func(mark string) string {
-		match := printed.FindStringSubmatch(mark)
-		at := int((match[2] + "1")[0] - '1')
-		require.Less(t, at, len(blocks[match[1]]), mark)
+	return procedureRef.ReplaceAllStringFunc(script, func(ref string) string {
+		match := procedureRef.FindStringSubmatch(ref)
+		i := int((match[2] + "1")[0] - '1')
+		require.Less(t, i, len(blocks[match[1]]), ref)
 		path := filepath.Join(folder, strings.ReplaceAll(match[1], " ", "-")+match[2])
-		require.NoError(t, os.WriteFile(path, []byte(blocks[match[1]][at]), 0o600))
+		require.NoError(t, os.WriteFile(path, []byte(blocks[match[1]][i]), 0o600))
 		return path
 	})
 }
@@ -66,9 +66,9 @@ func TestEveryDocumentedProcedureIsTested(t *testing.T) {
 	source, err := os.ReadFile("manual_test.go")
 	require.NoError(t, err)
 	for heading, blocks := range procedures(t) {
-		for at := range blocks {
-			mark := "@{" + strings.TrimSuffix(fmt.Sprint(heading, " ", at+1), " 1") + "}"
-			require.True(t, strings.Contains(string(source), mark), "%s is not run", mark)
+		for i := range blocks {
+			ref := "@{" + strings.TrimSuffix(fmt.Sprint(heading, " ", i+1), " 1") + "}"
+			require.True(t, strings.Contains(string(source), ref), "%s is not run", ref)
 		}
 	}
 }
@@ -99,9 +99,9 @@ serves() {
 ask() { curl -fsS --noproxy '*' --cacert $1 --cert $2/client.crt --key $2/client.key https://10.0.0.1:$3 ${4:+-d $4}; }
 `
 
-// administer runs a script in the shell of an administrator, whose machines are those of testdata/machines.
+// runAdminScript runs a script in the shell of an administrator, whose machines are those of testdata/machines.
 // Then it calls `after` with the working directory, while the members still run.
-func administer(t *testing.T, server Kind, script string, after ...func(folder string)) {
+func runAdminScript(t *testing.T, server Kind, script string, after ...func(folder string)) {
 	t.Helper()
 	for number, address := range strings.Fields("10.0.0.1 10.0.0.2 10.0.0.3 10.0.0.4 10.0.0.5 10.0.0.13 10.0.1.1") {
 		AddAddress(t, number, address)
@@ -154,7 +154,7 @@ func TestDocumentedSecureClusterProceduresWork(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
-		administer(t, Etched, `
+		runAdminScript(t, Etched, `
 . @{Bootstrap}
 serves 3
 fails 'a different key' ssh n1 sh < cluster/members/n2/install.sh
@@ -224,7 +224,7 @@ ssh n2 'systemctl stop etched; touch down'
 sh cluster/manage.sh remove n2 --lost
 . cluster/admin/etcdctl.env
 serves 2
-`, func(folder string) { runsPrintedGoClient(t, filepath.Join(folder, "cluster/clients/web")) })
+`, func(folder string) { runDocumentedGoClient(t, filepath.Join(folder, "cluster/clients/web")) })
 	})
 }
 
@@ -233,7 +233,7 @@ func TestRestoreAndRecoverValidateFirstAndAreRepeatable(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
-		administer(t, Etched, `
+		runAdminScript(t, Etched, `
 . @{Bootstrap}
 . @{A snapshot}
 ssh n1 touch broken
@@ -319,7 +319,7 @@ func TestDocumentedStepsAddTLSToRunningCluster(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
-		administer(t, Etched, `
+		runAdminScript(t, Etched, `
 etchedutl cluster init --dir old n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3
 by_hand 'NAME|URLS|CLUSTER' s/https/http/g
 export ETCDCTL_ENDPOINTS=http://10.0.0.3:2379
@@ -358,7 +358,7 @@ func TestWipedSecureClusterMemberCannotVoteAgain(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
-		administer(t, Etched, `
+		runAdminScript(t, Etched, `
 # The emptied member starts while nobody can tell it that it has served.
 exits() { ssh $1 "systemctl start etched; flock -w 30 lock true"; tail -n 1 $MACHINES/$1/log | grep "$2"; }
 . @{Bootstrap}
@@ -384,7 +384,7 @@ func TestInstallSetsClusterStateExistingForOlderClusterDir(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
-		administer(t, Etched, `
+		runAdminScript(t, Etched, `
 etchedutl cluster init n1=10.0.0.1
 sed -i '/has_started/d; /redirects_clients/d' cluster/cluster.json
 ssh n1 sh -s start < cluster/members/n1/install.sh
@@ -403,7 +403,7 @@ func TestAddTLSReportsAddressServerDoesNotListenOn(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
-		administer(t, Etched, `
+		runAdminScript(t, Etched, `
 etchedutl cluster init store-1=10.0.0.4
 ssh n4 systemctl start etched
 refuses 'does not answer at http://10.0.0.4:2379' env ETCHED_WAIT=0 PATIENCE=1s sh @{Add TLS to a running cluster}
@@ -418,7 +418,7 @@ func TestDocumentedStepsMoveLoopbackServerToNetworkWithTLS(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
-		administer(t, Etched, `
+		runAdminScript(t, Etched, `
 ssh store sh -e <<'END'
 systemctl start etched
 etchedutl status --wait
@@ -437,7 +437,7 @@ func TestDocumentedStepsSplitSharedCA(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
-		administer(t, Etched, `
+		runAdminScript(t, Etched, `
 etchedutl cluster init --dir old n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3
 for n in n1 n2 n3; do ssh $n sh < old/members/$n/install.sh; done
 by_hand 'PEER.*FILE' 's/peer-ca/ca/; s/peer\./server./'
@@ -461,7 +461,7 @@ func TestDocumentedSingleServerProceduresWork(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
-		administer(t, Etched, `
+		runAdminScript(t, Etched, `
 cat @{Without the folder} @{Without the folder 2} >restore
 ssh store sh -e <<'END'
 . @{A single server}
@@ -501,7 +501,7 @@ func TestGeneratedClusterFilesWorkWithEtcdAndStrictTLSClients(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
-		administer(t, Etcd, `
+		runAdminScript(t, Etcd, `
 . @{Bootstrap}
 etchedutl cluster add-client gateway --no-user
 ask cluster/admin/ca.crt cluster/clients/gateway 2379/v3/kv/range '{"key":"AA=="}'

@@ -25,8 +25,8 @@ import (
 )
 
 // withPeerTLS are the flags for a peer certificate and a file of CAs, which may be none.
-func withPeerTLS(own Pair, trusted string) []string {
-	return []string{"--peer-cert-file=" + own.CertFile, "--peer-key-file=" + own.KeyFile, "--peer-trusted-ca-file=" + trusted}
+func withPeerTLS(cert Pair, trusted string) []string {
+	return []string{"--peer-cert-file=" + cert.CertFile, "--peer-key-file=" + cert.KeyFile, "--peer-trusted-ca-file=" + trusted}
 }
 
 func onlyFor(name string) func(*x509.Certificate) {
@@ -53,7 +53,7 @@ func startNamed(t *testing.T, host string, members []*Server) {
 	}
 }
 
-func renewsEverywhere(t *testing.T, members []*Server) {
+func requireRenewalAtEachMember(t *testing.T, members []*Server) {
 	t.Helper()
 	for _, c := range clients(t, members) {
 		lease, err := c.Grant(soon(t), 60)
@@ -80,12 +80,12 @@ func TestConnectedMembersSurviveDNSOutage(t *testing.T) {
 		members := twoMembers(t, withPeerTLS(ca.SignChanged(t, onlyFor("peers.test")), ca.File)...)
 		startNamed(t, "peers.test", members)
 		names.Ignore(dnsmessage.TypeA, dnsmessage.TypeAAAA, dnsmessage.TypePTR)
-		renewsEverywhere(t, members)
+		requireRenewalAtEachMember(t, members)
 
 		// A confirmed name is remembered for 15 s. After that, only the name of the connected members is accepted.
 		names.Ignore()
 		names.Host("guest.test")
-		connects := func(own Pair) bool { return answersWithTLS(t, ca, own, members[0]) }
+		connects := func(cert Pair) bool { return acceptsPeerCert(t, ca, cert, members[0]) }
 		guest := ca.SignChanged(t, onlyFor("guest.test"))
 		require.True(t, connects(guest))
 		names.Forget("guest.test")
@@ -95,29 +95,29 @@ func TestConnectedMembersSurviveDNSOutage(t *testing.T) {
 	})
 }
 
-// answersWithTLS is whether the peer port accepts a new connection with this certificate.
-func answersWithTLS(t *testing.T, ca *Authority, own Pair, s *Server) bool {
-	config := ca.Trusting(t, own)
+// acceptsPeerCert is whether the peer port accepts a new connection with this certificate.
+func acceptsPeerCert(t *testing.T, ca *Authority, cert Pair, s *Server) bool {
+	config := ca.Trusting(t, cert)
 	config.ServerName = "peers.test"
-	web := http.Client{Transport: &http.Transport{TLSClientConfig: config, DisableKeepAlives: true}, Timeout: Deadline}
-	answer, err := web.Get(s.PeerURL() + "/version")
-	return err == nil && answer.Body.Close() == nil
+	httpClient := http.Client{Transport: &http.Transport{TLSClientConfig: config, DisableKeepAlives: true}, Timeout: Deadline}
+	response, err := httpClient.Get(s.PeerURL() + "/version")
+	return err == nil && response.Body.Close() == nil
 }
 
 func TestLeaseRenewalsContinueWhenNewPeerConnectionsFail(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	ca := NewAuthority(t)
-	own := ca.Sign(t, "peer", "peers.test")
-	members := twoMembers(t, append(withPeerTLS(own, ca.File), "--peer-crl-file="+ca.Revoke(t))...)
+	cert := ca.Sign(t, "peer", "peers.test")
+	members := twoMembers(t, append(withPeerTLS(cert, ca.File), "--peer-crl-file="+ca.Revoke(t))...)
 	startNamed(t, "127.0.0.1", members)
 	probed := regexp.MustCompile(`peer_round_trip_time_seconds_count\S* [1-9]`)
 	for _, s := range members {
-		require.Eventually(t, func() bool { return probed.MatchString(page(s, "/metrics")) }, time.Minute, time.Second/2)
+		require.Eventually(t, func() bool { return probed.MatchString(httpBody(s, "/metrics")) }, time.Minute, time.Second/2)
 	}
-	ca.Revoke(t, own)
-	require.False(t, answersWithTLS(t, ca, own, members[0]))
-	renewsEverywhere(t, members)
+	ca.Revoke(t, cert)
+	require.False(t, acceptsPeerCert(t, ca, cert, members[0]))
+	requireRenewalAtEachMember(t, members)
 }
 
 func TestClusterFormsRegardlessOfReverseDNS(t *testing.T) {
@@ -125,20 +125,20 @@ func TestClusterFormsRegardlessOfReverseDNS(t *testing.T) {
 	t.Parallel()
 	WithNames(t, func(names *Names) {
 		names.Host("m.peers.test")
-		forms := func(what, hosts, name string) {
-			t.Run(what, func(t *testing.T) {
+		expectCluster := func(description, hosts, name string) {
+			t.Run(description, func(t *testing.T) {
 				ReplaceFile(t, fileWith(t, hosts), "/etc/hosts")
 				ca := NewAuthority(t)
 				members := twoMembers(t, withPeerTLS(ca.SignChanged(t, onlyFor(name)), ca.File)...)
 				startNamed(t, "m.peers.test", members)
-				renewsEverywhere(t, members)
+				requireRenewalAtEachMember(t, members)
 			})
 		}
-		forms("the second one of the hosts file fits", "127.0.0.1 other.test m.peers.test\n", "*.peers.test")
+		expectCluster("the second one of the hosts file fits", "127.0.0.1 other.test m.peers.test\n", "*.peers.test")
 		names.Reverse("other.test", "m.peers.test")
-		forms("the second one of DNS fits", "", "*.peers.test")
+		expectCluster("the second one of DNS fits", "", "*.peers.test")
 		names.Ignore(dnsmessage.TypePTR)
-		forms("there is no answer", "", "m.peers.test")
+		expectCluster("there is no answer", "", "m.peers.test")
 	})
 }
 
@@ -182,16 +182,16 @@ func TestEtcdAndEtchedPeersAcceptUnusualCertificates(t *testing.T) {
 		ca := NewAuthority(t)
 		text, err := os.ReadFile(ca.File)
 		require.NoError(t, err)
-		usual := ca.Sign(t, "peer", "m.etcd")
-		unusual := ca.SignChanged(t, func(c *x509.Certificate) {
+		standardCert := ca.Sign(t, "peer", "m.etcd")
+		unusualCert := ca.SignChanged(t, func(c *x509.Certificate) {
 			c.DNSNames, c.ExtKeyUsage = []string{"*.etcd"}, []x509.ExtKeyUsage{x509.ExtKeyUsageAny}
 			policies := []byte{0x30, 7, 0x30, 5, 6, 3, 42, 3, 4}
 			c.ExtraExtensions = []pkix.Extension{{Id: []int{2, 5, 29, 32}, Critical: true, Value: policies}}
 		})
-		forms := func(what string, own Pair, trusted string, variables ...string) {
-			t.Run(what, func(t *testing.T) {
+		expectCluster := func(description string, cert Pair, trusted string, variables ...string) {
+			t.Run(description, func(t *testing.T) {
 				t.Parallel()
-				members := PrepareCluster(t, []Kind{Etched, Etcd}, withPeerTLS(own, trusted)...).Members
+				members := PrepareCluster(t, []Kind{Etched, Etcd}, withPeerTLS(cert, trusted)...).Members
 				for _, s := range members {
 					s.SetEnv(variables...)
 				}
@@ -200,10 +200,10 @@ func TestEtcdAndEtchedPeersAcceptUnusualCertificates(t *testing.T) {
 				Eventually(t, "a stream to etcd", func() bool { return strings.Contains(members[0].Log(), "stream-reader-type") })
 			})
 		}
-		forms("a short wildcard, any usage and critical policies", unusual, ca.File)
-		forms("cut blocks", usual, fileWith(t, fmt.Sprintf("%s\n%s%[1]s", text[:100], text)))
-		forms("SSL_CERT_FILE", usual, "", "SSL_CERT_FILE="+ca.File)
-		forms("SSL_CERT_DIR", usual, "", "SSL_CERT_DIR="+filepath.Dir(fileWith(t, string(text))))
+		expectCluster("a short wildcard, any usage and critical policies", unusualCert, ca.File)
+		expectCluster("cut blocks", standardCert, fileWith(t, fmt.Sprintf("%s\n%s%[1]s", text[:100], text)))
+		expectCluster("SSL_CERT_FILE", standardCert, "", "SSL_CERT_FILE="+ca.File)
+		expectCluster("SSL_CERT_DIR", standardCert, "", "SSL_CERT_DIR="+filepath.Dir(fileWith(t, string(text))))
 	})
 }
 
@@ -211,16 +211,16 @@ func TestBadCertReloadKeepsPeersConnected(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	ca := NewAuthority(t)
-	own := ca.Sign(t, "peer")
-	members := twoMembers(t, withPeerTLS(own, ca.File)...)
+	cert := ca.Sign(t, "peer")
+	members := twoMembers(t, withPeerTLS(cert, ca.File)...)
 	startNamed(t, "127.0.0.1", members)
 	bad := ca.SignChanged(t, func(c *x509.Certificate) { c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth} })
-	require.NoError(t, os.Rename(bad.KeyFile, own.KeyFile))
-	require.NoError(t, os.Rename(bad.CertFile, own.CertFile))
+	require.NoError(t, os.Rename(bad.KeyFile, cert.KeyFile))
+	require.NoError(t, os.Rename(bad.CertFile, cert.CertFile))
 	require.NoError(t, os.Truncate(ca.File, 0))
-	renewsEverywhere(t, members)
+	requireRenewalAtEachMember(t, members)
 	for _, s := range members {
-		require.Contains(t, page(s, "/metrics"), `etched_certificate_reload_failed{port="peer"} 1`)
+		require.Contains(t, httpBody(s, "/metrics"), `etched_certificate_reload_failed{port="peer"} 1`)
 		awaitLine(t, s, "lacks the usage clientAuth")
 		awaitLine(t, s, "the file has no certificate")
 	}
@@ -230,14 +230,14 @@ func TestLastGoodCertificatesSurviveSnapshotInstall(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	ca := NewAuthority(t)
-	own := ca.Sign(t, "peer")
-	flags := append(withPeerTLS(own, ca.File), "--snapshot-count=5", "--snapshot-catchup-entries=1")
+	cert := ca.Sign(t, "peer")
+	flags := append(withPeerTLS(cert, ca.File), "--snapshot-count=5", "--snapshot-catchup-entries=1")
 	members, relays := behindRelays(t, []Kind{Etched, Etched, Etched}, 0, flags...)
-	require.NoError(t, os.Truncate(own.CertFile, 0))
+	require.NoError(t, os.Truncate(cert.CertFile, 0))
 	require.NoError(t, os.Truncate(ca.File, 0))
-	lags, writer := members[2], client(t, members[0])
+	lagging, writer := members[2], client(t, members[0])
 	Within(t, 2*time.Minute, "a snapshot", func() bool {
-		signal(t, lags, syscall.SIGSTOP)
+		signal(t, lagging, syscall.SIGSTOP)
 		for _, relay := range relays {
 			relay.Reset()
 		}
@@ -249,13 +249,13 @@ func TestLastGoodCertificatesSurviveSnapshotInstall(t *testing.T) {
 			_, _ = client(t, s).Defragment(soon(t), s.Client)
 		}
 		put(t, writer, "k", "v")
-		signal(t, lags, syscall.SIGCONT)
-		get(t, client(t, lags), "k", "v")
-		return hasSnapshot(lags)
+		signal(t, lagging, syscall.SIGCONT)
+		get(t, client(t, lagging), "k", "v")
+		return hasSnapshot(lagging)
 	})
-	put(t, client(t, lags), "after", "v")
+	put(t, client(t, lagging), "after", "v")
 	Eventually(t, "the metric", func() bool {
-		return strings.Contains(page(lags, "/metrics"), `etched_certificate_reload_failed{port="peer"} 1`)
+		return strings.Contains(httpBody(lagging, "/metrics"), `etched_certificate_reload_failed{port="peer"} 1`)
 	})
 }
 
@@ -288,8 +288,8 @@ func TestServerPauseDoesNotConsumeLeaseTTL(t *testing.T) {
 	time.Sleep(9500 * time.Millisecond) // The pause itself.
 	signal(t, s, syscall.SIGCONT)
 	Eventually(t, "the expiry of the shorter lease", func() bool {
-		left, err := c.TimeToLive(soon(t), abandoned.ID)
-		return err == nil && left.TTL < 0
+		ttl, err := c.TimeToLive(soon(t), abandoned.ID)
+		return err == nil && ttl.TTL < 0
 	})
 	_, err = c.KeepAliveOnce(soon(t), kept.ID)
 	require.NoError(t, err)

@@ -50,7 +50,7 @@ func TestMemberWaitsForSpaceAfterFailedWriteAndKeepsAcknowledgedWrites(t *testin
 			u.awaitWrites()
 			allow := refuseCalls(t, full, fault.call, fault.pattern)
 			Within(t, 2*time.Minute, "a member that waits", func() bool {
-				u.alive()
+				u.requireAlive()
 				if len(full.Lines("a write failed for lack of space")) == 0 {
 					// The tenant remembers only the writes that succeed.
 					_ = u.write("a", 0, 200, 1)

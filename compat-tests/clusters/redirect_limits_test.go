@@ -19,17 +19,17 @@ func TestHighLatencyMemberRedirectsOnlyWhilePartitioned(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members, relays := behindRelays(t, threeEtched, 150*time.Millisecond, redirectClients)
-	far, single := members[2], client(t, members[2])
+	distant, single := members[2], client(t, members[2])
 	// Calls wait at the member without a gap, for longer than any limit of an impairment.
 	for range 8 {
 		put(t, single, "k", "v")
 		get(t, single, "k", "v")
 	}
-	require.False(t, hasRefused(far, "Put") || hasRefused(far, "Range"))
+	require.False(t, hasRefused(distant, "Put") || hasRefused(distant, "Range"))
 
-	isolate(relays, far, id(t, far))
-	awaitImpairment(t, far, "no_leader")
-	writesPass(t, clientOfAll(t, members), far)
+	isolate(relays, distant, id(t, distant))
+	awaitImpairment(t, distant, "no_leader")
+	requireRedirectedWrites(t, clientOfAll(t, members), distant)
 }
 
 //test:timed

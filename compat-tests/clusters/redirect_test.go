@@ -42,7 +42,7 @@ func clientOfAll(t *testing.T, members []*Server) *clientv3.Client {
 func awaitImpairment(t *testing.T, s *Server, reasons ...string) {
 	t.Helper()
 	Within(t, time.Minute, "an impaired member", func() bool {
-		metrics := page(s, "/metrics")
+		metrics := httpBody(s, "/metrics")
 		for _, reason := range reasons {
 			if strings.Contains(metrics, `reason="`+reason+`",state="impaired"`) {
 				return true
@@ -54,7 +54,7 @@ func awaitImpairment(t *testing.T, s *Server, reasons ...string) {
 
 // hasRefused reports whether the member has ended a call of this method as unavailable.
 func hasRefused(s *Server, method string) bool {
-	for line := range strings.Lines(page(s, "/metrics")) {
+	for line := range strings.Lines(httpBody(s, "/metrics")) {
 		if strings.HasPrefix(line, `grpc_server_handled_total{grpc_code="Unavailable",grpc_method="`+method+`"`) {
 			return !strings.HasSuffix(line, " 0\n")
 		}
@@ -64,7 +64,7 @@ func hasRefused(s *Server, method string) bool {
 
 // hasStarted reports whether the member has received exactly this many calls of the method.
 func hasStarted(s *Server, method string, calls int) bool {
-	for line := range strings.Lines(page(s, "/metrics")) {
+	for line := range strings.Lines(httpBody(s, "/metrics")) {
 		if strings.HasPrefix(line, `grpc_server_started_total{grpc_method="`+method+`"`) {
 			return strings.HasSuffix(line, fmt.Sprintf(" %d\n", calls))
 		}
@@ -79,8 +79,9 @@ func isolate(relays map[*Server]*PeerRelay, s *Server, member uint64) {
 	}
 }
 
-// writesPass writes until the unfit member has redirected a write. Each write must succeed, and be applied once.
-func writesPass(t *testing.T, c *clientv3.Client, unfit *Server) {
+// requireRedirectedWrites writes until the impaired member has redirected a write.
+// Each write must succeed, and be applied once.
+func requireRedirectedWrites(t *testing.T, c *clientv3.Client, impaired *Server) {
 	t.Helper()
 	var writes int64
 	Within(t, time.Minute, "a redirected write", func() bool {
@@ -89,7 +90,7 @@ func writesPass(t *testing.T, c *clientv3.Client, unfit *Server) {
 			require.NoError(t, err)
 			writes++
 		}
-		return hasRefused(unfit, "Put")
+		return hasRefused(impaired, "Put")
 	})
 	for range 3 {
 		response, err := c.Get(soon(t), "counted")
@@ -105,30 +106,30 @@ func TestLeaderlessMemberRedirectsOnlyWithFeatureGate(t *testing.T) {
 		t.Run(fmt.Sprint(flags), func(t *testing.T) {
 			t.Parallel()
 			members, relays := behindRelays(t, threeEtched, 0, flags...)
-			cut, single := members[2], client(t, members[2])
-			isolate(relays, cut, id(t, cut))
-			awaitImpairment(t, cut, "no_leader")
+			isolated, single := members[2], client(t, members[2])
+			isolate(relays, isolated, id(t, isolated))
+			awaitImpairment(t, isolated, "no_leader")
 			_, err := single.Get(soon(t), "k", clientv3.WithSerializable())
 			require.NoError(t, err)
-			_, err = single.Status(soon(t), cut.Client)
+			_, err = single.Status(soon(t), isolated.Client)
 			require.NoError(t, err)
-			require.False(t, hasRefused(cut, "Range") || hasRefused(cut, "Status"))
+			require.False(t, hasRefused(isolated, "Range") || hasRefused(isolated, "Status"))
 			_, err = single.Delete(clientv3.WithRequireLeader(soon(t)), "k")
 			require.ErrorIs(t, err, rpctypes.ErrNoLeader)
 			if flags == nil {
 				go single.Txn(soon(t)).Then(clientv3.OpPut("k", "v")).Commit()
-				Eventually(t, "a proposal", func() bool { return Metric(t, cut, "etcd_server_proposals_pending") > 0 })
-				require.False(t, hasRefused(cut, "Txn"))
+				Eventually(t, "a proposal", func() bool { return Metric(t, isolated, "etcd_server_proposals_pending") > 0 })
+				require.False(t, hasRefused(isolated, "Txn"))
 				return
 			}
-			writesPass(t, clientOfAll(t, members), cut)
+			requireRedirectedWrites(t, clientOfAll(t, members), isolated)
 			// Equal requests in quick succession may be different calls of a client that has other endpoints.
-			impatient, err := clientv3.New(clientv3.Config{Endpoints: []string{cut.Client}, MaxUnaryRetries: 20, Logger: zap.NewNop()})
+			limitedRetries, err := clientv3.New(clientv3.Config{Endpoints: []string{isolated.Client}, MaxUnaryRetries: 20, Logger: zap.NewNop()})
 			require.NoError(t, err)
-			defer impatient.Close()
+			defer limitedRetries.Close()
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
-			_, err = impatient.Put(ctx, "k", "v")
+			_, err = limitedRetries.Put(ctx, "k", "v")
 			require.ErrorContains(t, err, "there is no connection available")
 		})
 	}
@@ -150,7 +151,7 @@ func TestMemberWithHungDiskRedirectsRequestsButRenewsLeases(t *testing.T) {
 	defer resume()
 	put(t, client(t, first), "k", "v")
 	awaitImpairment(t, slow, "behind", "stalled")
-	writesPass(t, clientOfAll(t, members), slow)
+	requireRedirectedWrites(t, clientOfAll(t, members), slow)
 	require.True(t, nextResponse(t, events).IsProgressNotify())
 	require.NotEmpty(t, nextResponse(t, events).Events)
 	_, err = single.KeepAliveOnce(soon(t), lease.ID)
@@ -224,17 +225,17 @@ func enableAuthWithRoot(t *testing.T, s *Server) {
 }
 
 // cutOffWithUsers starts three members with the user root, and cuts the last one off.
-func cutOffWithUsers(t *testing.T, flags ...string) (healthy, cut *Server) {
+func cutOffWithUsers(t *testing.T, flags ...string) (healthy, isolated *Server) {
 	members, relays := behindRelays(t, threeEtched, 0, append(flags, "--bcrypt-cost=4")...)
-	cut = members[2]
-	cutID := id(t, cut)
-	enableAuthWithRoot(t, cut)
-	isolate(relays, cut, cutID)
-	awaitImpairment(t, cut, "no_leader")
-	return members[0], cut
+	isolated = members[2]
+	isolatedID := id(t, isolated)
+	enableAuthWithRoot(t, isolated)
+	isolate(relays, isolated, isolatedID)
+	awaitImpairment(t, isolated, "no_leader")
+	return members[0], isolated
 }
 
-func rootAt(t *testing.T, endpoints ...string) *clientv3.Client {
+func rootClient(t *testing.T, endpoints ...string) *clientv3.Client {
 	c, err := clientv3.New(clientv3.Config{Endpoints: endpoints,
 		Username: "root", Password: "secret", DialTimeout: Deadline, Logger: zap.NewNop()})
 	require.NoError(t, err)
@@ -245,11 +246,11 @@ func rootAt(t *testing.T, endpoints ...string) *clientv3.Client {
 func TestAuthenticatedKeepAliveAvoidsPartitionedMemberByDefault(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	healthy, cut := cutOffWithUsers(t)
-	c := rootAt(t, healthy.Client)
+	healthy, isolated := cutOffWithUsers(t)
+	c := rootClient(t, healthy.Client)
 	lease, err := c.Grant(soon(t), 600)
 	require.NoError(t, err)
-	c.SetEndpoints(healthy.Client, cut.Client)
+	c.SetEndpoints(healthy.Client, isolated.Client)
 	// A stream reaches the member only once the client's connection to it is ready.
 	WithinSlowly(t, time.Minute, "a keep-alive stream that the member rejects", func() bool {
 		leases := clientv3.NewLease(c)
@@ -257,16 +258,16 @@ func TestAuthenticatedKeepAliveAvoidsPartitionedMemberByDefault(t *testing.T) {
 		renewals, err := leases.KeepAlive(t.Context(), lease.ID)
 		require.NoError(t, err)
 		require.NotNil(t, <-renewals, "the client has given its lease up")
-		return hasRefused(cut, "LeaseKeepAlive")
+		return hasRefused(isolated, "LeaseKeepAlive")
 	})
 }
 
 func TestAuthenticatedClientFailsOverFromPartitionedMember(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	healthy, cut := cutOffWithUsers(t, redirectClients)
-	c := rootAt(t, healthy.Client, cut.Client)
-	writesPass(t, c, cut)
+	healthy, isolated := cutOffWithUsers(t, redirectClients)
+	c := rootClient(t, healthy.Client, isolated.Client)
+	requireRedirectedWrites(t, c, isolated)
 	lease, err := c.Grant(soon(t), 600)
 	require.NoError(t, err)
 	_, err = c.KeepAliveOnce(soon(t), lease.ID)
@@ -277,7 +278,7 @@ func TestAuthenticatedClientFailsOverFromPartitionedMember(t *testing.T) {
 		defer watcher.Close()
 		response := <-watcher.Watch(soon(t), "counted", clientv3.WithRev(1))
 		require.NotEmpty(t, response.Events, response.Err())
-		return hasRefused(cut, "Watch")
+		return hasRefused(isolated, "Watch")
 	})
 
 	// Unlike the streams above, this one is not repeated by gRPC, and each attempt begins with a login.

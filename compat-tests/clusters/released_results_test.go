@@ -41,31 +41,31 @@ func checkResult(t *testing.T, situation string, observe func() string) {
 	}
 	releases, err := filepath.Glob(filepath.Join(releasedResults, "*.txt"))
 	require.NoError(t, err)
-	wanted := map[string]bool{}
+	want := map[string]bool{}
 	for _, release := range releases {
 		text, err := os.ReadFile(release)
 		require.NoError(t, err)
 		for line := range strings.SplitSeq(string(text), "\n") {
 			if result, isFound := strings.CutPrefix(line, situation+": "); isFound {
-				wanted[result] = true
+				want[result] = true
 			}
 		}
 	}
-	require.Len(t, wanted, 1, "the recorded results of: %s", situation)
-	WithinSlowly(t, 2*time.Minute, fmt.Sprint(situation, wanted), func() bool { return wanted[observe()] })
+	require.Len(t, want, 1, "the recorded results of: %s", situation)
+	WithinSlowly(t, 2*time.Minute, fmt.Sprint(situation, want), func() bool { return want[observe()] })
 }
 
 // hasReleasedResult checks the exit code and the IDs, except those that a busy machine causes.
 func (c statusCommand) hasReleasedResult(situation string, flags ...string) {
 	c.t.Helper()
-	ids := func(findings []statusFinding) (all []string) {
+	ids := func(findings []statusFinding) (result []string) {
 		for _, f := range findings {
 			if f.isFault() {
-				all = append(all, f.ID)
+				result = append(result, f.ID)
 			}
 		}
-		slices.Sort(all)
-		return all
+		slices.Sort(result)
+		return result
 	}
 	checkResult(c.t, strings.Join(append([]string{"status"}, flags...), " ")+", "+situation, func() string {
 		report := c.run(flags...)
@@ -80,12 +80,12 @@ func TestReleasedResultsForFailedMembersAreStable(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched).Members
-	status := statusThrough(t, members[0])
+	status := statusVia(t, members[0])
 	status.hasReleasedResult("three members serve")
 	signal(t, members[2], syscall.SIGSTOP)
 	status.hasReleasedResult("one of three is frozen")
-	for at, situation := range []string{"one of three is down", "two of three are down", "all are down"} {
-		members[2-at].Kill()
+	for i, situation := range []string{"one of three is down", "two of three are down", "all are down"} {
+		members[2-i].Kill()
 		status.hasReleasedResult(situation)
 		status.hasReleasedResult(situation, "--wait=1s")
 	}
@@ -95,9 +95,9 @@ func TestReleasedResultsForLearnersAreStable(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	for _, voters := range []int{2, 3} {
-		cluster := StartCluster(t, threeEtched[:voters], anyChange)
-		status, learner := statusThrough(t, cluster.Members[0]), cluster.Prepare(t, Etched)
-		addByHand(t, cluster.Members[0], learner, true)
+		cluster := StartCluster(t, threeEtched[:voters], noStrictReconfig)
+		status, learner := statusVia(t, cluster.Members[0]), cluster.Prepare(t, Etched)
+		addManually(t, cluster.Members[0], learner, true)
 		status.hasReleasedResult(fmt.Sprint(voters, " voters and an unstarted learner"))
 		cluster.Join(t, learner)
 		status.hasReleasedResult(fmt.Sprint(voters, " voters and a learner"))
@@ -110,15 +110,15 @@ func TestReleasedResultsForSingleServerAreStable(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	s, other := Start(t, Etched), Start(t, Etched)
-	statusThrough(t, Start(t, Etched, "--unsafe-no-fsync")).hasReleasedResult("fsync is off")
-	statusThrough(t, s, "--endpoints="+other.Client).hasReleasedResult("two clusters")
+	statusVia(t, Start(t, Etched, "--unsafe-no-fsync")).hasReleasedResult("fsync is off")
+	statusVia(t, s, "--endpoints="+other.Client).hasReleasedResult("two clusters")
 	other.Kill()
-	statusThrough(t, s, "--endpoints="+other.Client).hasReleasedResult("a further endpoint is down")
+	statusVia(t, s, "--endpoints="+other.Client).hasReleasedResult("a further endpoint is down")
 	for _, alarm := range []pb.AlarmType{pb.AlarmType_NOSPACE, pb.AlarmType_CORRUPT} {
 		request := &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: id(t, s), Alarm: alarm}
 		_, err := pb.NewMaintenanceClient(s.Dial(t)).Alarm(t.Context(), request)
 		require.NoError(t, err)
-		statusThrough(t, s).hasReleasedResult(alarm.String() + " is added")
+		statusVia(t, s).hasReleasedResult(alarm.String() + " is added")
 	}
 }
 
@@ -131,11 +131,11 @@ func TestReleasedResultsForInvalidCommandsAreStable(t *testing.T) {
 		"etchedutl snapshot status", "etchedutl snapshot status missing", "etchedutl snapshot restore missing",
 		"etchedutl defrag --data-dir missing", "etchedutl hashkv missing", "etchedutl recover missing",
 	} {
-		words := strings.Fields(line)
-		program, err := filepath.Abs(Binary(words[0]))
+		args := strings.Fields(line)
+		program, err := filepath.Abs(Binary(args[0]))
 		require.NoError(t, err)
 		checkResult(t, line, func() string {
-			command := exec.CommandContext(t.Context(), program, words[1:]...)
+			command := exec.CommandContext(t.Context(), program, args[1:]...)
 			command.Dir = t.TempDir()
 			require.Error(t, command.Run())
 			return fmt.Sprint("exit ", command.ProcessState.ExitCode())

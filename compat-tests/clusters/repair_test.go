@@ -44,40 +44,40 @@ func setAside(t *testing.T, s *Server) []string {
 	return files
 }
 
-// flip changes a bit in each place of a file that has this text, without another change to the file.
-func flip(t *testing.T, path, text string) {
+// flipBitsAt changes a bit in each place of a file that has this text, without another change to the file.
+func flipBitsAt(t *testing.T, path, text string) {
 	t.Helper()
-	all, err := os.ReadFile(path)
+	data, err := os.ReadFile(path)
 	require.NoError(t, err)
-	require.Contains(t, string(all), text)
+	require.Contains(t, string(data), text)
 	file, err := os.OpenFile(path, os.O_WRONLY, 0)
 	require.NoError(t, err)
 	defer file.Close()
-	for at := 0; bytes.Contains(all[at:], []byte(text)); at++ {
-		at += bytes.Index(all[at:], []byte(text))
-		_, err = file.WriteAt([]byte{all[at] ^ 1}, int64(at))
+	for offset := 0; bytes.Contains(data[offset:], []byte(text)); offset++ {
+		offset += bytes.Index(data[offset:], []byte(text))
+		_, err = file.WriteAt([]byte{data[offset] ^ 1}, int64(offset))
 		require.NoError(t, err)
 	}
 }
 
-func page(s *Server, path string) string {
-	answer, err := (&http.Client{Timeout: 5 * time.Second}).Get(s.URL() + path)
+func httpBody(s *Server, path string) string {
+	response, err := (&http.Client{Timeout: 5 * time.Second}).Get(s.URL() + path)
 	if err != nil {
 		return err.Error()
 	}
-	defer answer.Body.Close()
-	text, _ := io.ReadAll(answer.Body)
+	defer response.Body.Close()
+	text, _ := io.ReadAll(response.Body)
 	return string(text)
 }
 
 // awaitVoter waits until a member serves as a voter after so many repairs of this kind.
 func awaitVoter(t *testing.T, s *Server, kind string, repairs int) {
 	t.Helper()
-	defer func(began time.Time) { t.Logf("%s %d: it votes after %v", kind, repairs, time.Since(began)) }(time.Now())
+	defer func(start time.Time) { t.Logf("%s %d: it votes after %v", kind, repairs, time.Since(start)) }(time.Now())
 	WithinSlowly(t, 90*time.Second, "a repaired voter", func() bool {
 		require.True(t, s.Alive(), "it has ended")
-		return strings.Contains(page(s, "/metrics"), fmt.Sprintf("etched_repairs_total{kind=%q} %d\n", kind, repairs)) &&
-			page(s, "/readyz") == "ok\n"
+		return strings.Contains(httpBody(s, "/metrics"), fmt.Sprintf("etched_repairs_total{kind=%q} %d\n", kind, repairs)) &&
+			httpBody(s, "/readyz") == "ok\n"
 	})
 }
 
@@ -107,12 +107,12 @@ func TestCorruptStoreIsSelfRepairedAtMostFiveTimes(t *testing.T) {
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, "--peer-auto-tls").Members
 	victim := members[0]
-	own, older := id(t, victim), filepath.Join(t.TempDir(), "db")
+	originalID, older := id(t, victim), filepath.Join(t.TempDir(), "db")
 	fillStore(t, victim)
 	put(t, client(t, victim), "marked", "a-value-to-find")
 	w := startWriters(t, members[1:], "during")
 	for number, damage := range []func(){
-		func() { flip(t, storeOf(victim), "a-value-to-find") },
+		func() { flipBitsAt(t, storeOf(victim), "a-value-to-find") },
 		func() { require.NoError(t, os.Truncate(storeOf(victim), 152)) }, // within its header
 		func() { require.NoError(t, os.WriteFile(storeOf(victim), bytes.Repeat([]byte("x"), 1<<16), 0o600)) },
 		func() { require.NoError(t, os.Rename(storeOf(victim), older)) },
@@ -122,7 +122,7 @@ func TestCorruptStoreIsSelfRepairedAtMostFiveTimes(t *testing.T) {
 		damage()
 		victim.Launch(t)
 		awaitVoter(t, victim, "store", number+1)
-		require.Equal(t, own, id(t, victim))
+		require.Equal(t, originalID, id(t, victim))
 		get(t, client(t, victim), "marked", "a-value-to-find")
 	}
 	w.expectOnce(t, victim, "during")
@@ -153,14 +153,14 @@ func TestLeaderSelfRepairsCorruptReadWithoutRestart(t *testing.T) {
 	victim.Restart(t)
 	lead(t, members, victim)
 	w := startWriters(t, members[1:], "during")
-	flip(t, storeOf(victim), "a-value-to-find")
+	flipBitsAt(t, storeOf(victim), "a-value-to-find")
 	key := 0
 	Within(t, time.Minute, "a read of the damage", func() bool {
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 		defer cancel()
 		key++
-		if answer, err := c.Get(ctx, fmt.Sprint(key%keys)); err == nil {
-			require.True(t, bytes.Equal(value, answer.Kvs[0].Value))
+		if response, err := c.Get(ctx, fmt.Sprint(key%keys)); err == nil {
+			require.True(t, bytes.Equal(value, response.Kvs[0].Value))
 		}
 		return strings.Contains(victim.Log(), "repairs itself")
 	})
@@ -176,7 +176,7 @@ func TestMemberWithForgottenPromisesInWALRejoinsWithNewID(t *testing.T) {
 	victim, older := members[0], t.TempDir()
 	fillStore(t, victim)
 	w := startWriters(t, members[1:], "during")
-	for _, one := range []struct {
+	for _, tc := range []struct {
 		damage  func()
 		repairs int
 	}{
@@ -185,15 +185,15 @@ func TestMemberWithForgottenPromisesInWALRejoinsWithNewID(t *testing.T) {
 			victim.Restart(t)
 			put(t, client(t, victim), "a-key-to-find", "v")
 			w.await(t)
-			awaitKnown(t, victim, members[1])
+			awaitProgressKnown(t, victim, members[1])
 			victim.Stop(t)
-			flip(t, lastSegment(t, victim), "a-key-to-find")
+			flipBitsAt(t, lastSegment(t, victim), "a-key-to-find")
 		}, 2},
 		{func() { require.NoError(t, os.RemoveAll(victim.DataDir)) }, 1},
 		{func() {
 			require.NoError(t, os.CopyFS(older, os.DirFS(victim.DataDir)))
 			victim.Restart(t)
-			awaitKnown(t, victim, members[1])
+			awaitProgressKnown(t, victim, members[1])
 			victim.Stop(t)
 			// No leader is left that has its acknowledgements.
 			lead(t, members[1:], members[1])
@@ -202,15 +202,15 @@ func TestMemberWithForgottenPromisesInWALRejoinsWithNewID(t *testing.T) {
 			require.NoError(t, os.CopyFS(victim.DataDir, os.DirFS(older)))
 			// An older copy may be the first step of a rollback, so the member waits until the operator empties it.
 			victim.Launch(t)
-			staysOut(t, victim, "lost-entries")
+			requireStandby(t, victim, "lost-entries")
 			loseData(t, victim)
 		}, 1},
 	} {
 		before := id(t, victim)
 		victim.Stop(t)
-		one.damage()
+		tc.damage()
 		victim.Launch(t)
-		awaitVoter(t, victim, "member", one.repairs)
+		awaitVoter(t, victim, "member", tc.repairs)
 		require.NotEqual(t, before, id(t, victim))
 	}
 	w.expectOnce(t, victim, "during")
@@ -221,21 +221,21 @@ func TestMemberWithForgottenPromisesInWALRejoinsWithNewID(t *testing.T) {
 	sameHash(t, members)
 }
 
-// awaitKnown waits until another member knows that this one has applied a new entry.
-func awaitKnown(t *testing.T, s, other *Server) {
+// awaitProgressKnown waits until another member knows that this one has applied a new entry.
+func awaitProgressKnown(t *testing.T, s, other *Server) {
 	t.Helper()
 	put(t, client(t, s), "known", "v")
 	status, err := client(t, s).Status(soon(t), s.Client)
 	require.NoError(t, err)
 	Within(t, time.Minute, "a comparison", func() bool {
-		var told struct {
+		var peerState struct {
 			Running struct{ Applied map[uint64]uint64 }
 		}
-		answer, err := http.Post(other.PeerURL()+"/etched/status", "", strings.NewReader(`{"confirm":false}`))
+		response, err := http.Post(other.PeerURL()+"/etched/status", "", strings.NewReader(`{"confirm":false}`))
 		require.NoError(t, err)
-		defer answer.Body.Close()
-		require.NoError(t, json.NewDecoder(answer.Body).Decode(&told))
-		return told.Running.Applied[status.Header.MemberId] >= status.RaftAppliedIndex
+		defer response.Body.Close()
+		require.NoError(t, json.NewDecoder(response.Body).Decode(&peerState))
+		return peerState.Running.Applied[status.Header.MemberId] >= status.RaftAppliedIndex
 	})
 }
 
@@ -244,7 +244,7 @@ func TestCorruptWALWithoutAutoJoinExitsWithRepairCommands(t *testing.T) {
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, StableLeader).Members
 	victim := members[0]
-	own := id(t, victim)
+	originalID := id(t, victim)
 	Eventually(t, "the file with the members", func() bool {
 		_, err := os.Stat(filepath.Join(victim.DataDir, "member", "peers"))
 		return err == nil
@@ -252,11 +252,11 @@ func TestCorruptWALWithoutAutoJoinExitsWithRepairCommands(t *testing.T) {
 	put(t, client(t, victim), "a-key-to-find", "v")
 	put(t, client(t, victim), "later", "v")
 	victim.Stop(t)
-	flip(t, lastSegment(t, victim), "a-key-to-find")
+	flipBitsAt(t, lastSegment(t, victim), "a-key-to-find")
 	log := victim.Refused(t)
 	require.Contains(t, log, fmt.Sprintf("ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member remove %x, "+
 		"ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member add m0 --peer-urls %s",
-		own, victim.PeerURL()))
+		originalID, victim.PeerURL()))
 	require.Contains(t, log, "AutoJoin=true")
 	require.Contains(t, victim.Refused(t, autoJoin), "No other member can repair this one")
 	require.Empty(t, setAside(t, victim))
@@ -291,11 +291,11 @@ func TestCorruptStoreAndLostWALAreRepairedOnceHealthyMemberStarts(t *testing.T) 
 	NeedsEtched(t)
 	members := setup{joins: true}.start(t, 3).Members
 	killAll(members...)
-	cutStore(t, members[0])
+	truncateStore(t, members[0])
 	loseData(t, members[1])
 	launchAll(t, members[:2]...)
 	for _, s := range members[:2] {
-		staysOut(t, s, "etchedutl recover")
+		requireStandby(t, s, "etchedutl recover")
 	}
 	require.Contains(t, members[0].Log(), "an intact WAL of term")
 	require.NoDirExists(t, logOf(members[1]))
@@ -303,7 +303,7 @@ func TestCorruptStoreAndLostWALAreRepairedOnceHealthyMemberStarts(t *testing.T) 
 	members[2].Launch(t)
 	awaitVoter(t, members[0], "store", 1)
 	awaitVoter(t, members[1], "member", 1)
-	allServe(t, "first", members...)
+	requireAllServe(t, "first", members...)
 }
 
 func TestDuplicateProcessAndForeignMemberReplaceNoMember(t *testing.T) {
@@ -312,14 +312,14 @@ func TestDuplicateProcessAndForeignMemberReplaceNoMember(t *testing.T) {
 	cluster := StartCluster(t, threeEtched, autoJoin)
 	members := cluster.Members
 	before := id(t, members[0])
-	pretend := func(flags ...string) *Server {
+	startImpostor := func(flags ...string) *Server {
 		s := cluster.Prepare(t, Etched)
 		s.Launch(t, append(flags, "--initial-cluster="+cluster.Initial()+",m3="+s.PeerURL())...)
 		return s
 	}
 	twin := cluster.Prepare(t, Etched)
 	twin.Launch(t, "--name=m0", "--initial-advertise-peer-urls="+members[0].PeerURL(), "--initial-cluster="+cluster.Initial())
-	foreign := pretend("--initial-cluster-token=other")
+	foreign := startImpostor("--initial-cluster-token=other")
 	awaitLine(t, foreign, "--initial-cluster-token differs")
 	foreign.Kill()
 	awaitLine(t, twin, "another process answers at")
@@ -380,9 +380,9 @@ func restoredFrom(t *testing.T, keys ...[]string) *Cluster {
 		}
 		require.NoError(t, os.WriteFile(file, Database(t, source), 0o600))
 		source.Kill()
-		said, err := exec.Command(Binary("etchedutl"), "snapshot", "restore", file, "--skip-hash-check", "--name", s.Name(), "--data-dir", s.DataDir,
+		output, err := exec.Command(Binary("etchedutl"), "snapshot", "restore", file, "--skip-hash-check", "--name", s.Name(), "--data-dir", s.DataDir,
 			"--initial-cluster", cluster.Initial(), "--initial-advertise-peer-urls", s.PeerURL()).CombinedOutput()
-		require.NoError(t, err, "%s", said)
+		require.NoError(t, err, "%s", output)
 	}
 	return cluster
 }
@@ -392,22 +392,22 @@ func TestMemberDivergingFromQuorumWaitsUntilStoreIsDeleted(t *testing.T) {
 	NeedsEtched(t)
 	// The revision is the same, so only the hash of the whole store shows the difference.
 	cluster := restoredFrom(t, []string{"a", "b"}, []string{"a", "b"}, []string{"a", "c"})
-	odd := cluster.Members[2]
-	cluster.BeginWithout(t, odd)
-	odd.Launch(t, "--initial-cluster="+cluster.Initial())
-	awaitLine(t, odd, standby)
-	staysOut(t, odd, "differ from those of a quorum", storeOf(odd), "etchedutl recover")
-	odd.Kill()
-	odd.Launch(t)
-	staysOut(t, odd, "differ from those of a quorum")
+	divergent := cluster.Members[2]
+	cluster.BeginWithout(t, divergent)
+	divergent.Launch(t, "--initial-cluster="+cluster.Initial())
+	awaitLine(t, divergent, standbyLine)
+	requireStandby(t, divergent, "differ from those of a quorum", storeOf(divergent), "etchedutl recover")
+	divergent.Kill()
+	divergent.Launch(t)
+	requireStandby(t, divergent, "differ from those of a quorum")
 
-	odd.Kill()
-	require.NoError(t, os.Remove(storeOf(odd)))
-	odd.Launch(t)
-	awaitVoter(t, odd, "store", 1)
-	get(t, client(t, odd), "b", "v")
+	divergent.Kill()
+	require.NoError(t, os.Remove(storeOf(divergent)))
+	divergent.Launch(t)
+	awaitVoter(t, divergent, "store", 1)
+	get(t, client(t, divergent), "b", "v")
 	sameHash(t, cluster.Members)
-	require.Empty(t, alarms(t, odd))
+	require.Empty(t, alarms(t, divergent))
 }
 
 func TestMemberRestoredAtOtherRevisionKeepsItsData(t *testing.T) {
@@ -417,12 +417,12 @@ func TestMemberRestoredAtOtherRevisionKeepsItsData(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			cluster := restoredFrom(t, []string{"key"}, others, others)
-			odd := cluster.Members[0]
-			cluster.BeginWithout(t, odd)
-			odd.Launch(t, "--initial-cluster="+cluster.Initial())
-			staysOut(t, odd, "another history")
+			divergent := cluster.Members[0]
+			cluster.BeginWithout(t, divergent)
+			divergent.Launch(t, "--initial-cluster="+cluster.Initial())
+			requireStandby(t, divergent, "another history")
 			setKey(t, cluster.Members[1], "of the others")
-			stillHas(t, odd, "v")
+			requireRecoverableValue(t, divergent, "v")
 		})
 	}
 }
@@ -445,7 +445,7 @@ func TestDivergenceWithoutMajorityRaisesCorruptAlarm(t *testing.T) {
 	awaitLine(t, victim, "the alarm CORRUPT is raised")
 	require.Empty(t, setAside(t, victim))
 	Eventually(t, "the member under repair in the metrics of another", func() bool {
-		return strings.Contains(page(cluster.Members[0], "/metrics"), "etched_peer_repair_in_progress{")
+		return strings.Contains(httpBody(cluster.Members[0], "/metrics"), "etched_peer_repair_in_progress{")
 	})
 }
 
@@ -453,19 +453,19 @@ func TestStartWithoutQuorumServesLocalReadsAndLogsIgnoredPeerURLs(t *testing.T) 
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched).Members
-	alone := members[0]
-	put(t, client(t, alone), "key", "v")
+	survivor := members[0]
+	put(t, client(t, survivor), "key", "v")
 	for _, s := range members {
 		s.Stop(t)
 	}
 	moved := "http://" + FreePort(t)
-	alone.Launch(t, "--initial-advertise-peer-urls="+moved)
-	Eventually(t, "/livez", func() bool { return page(alone, "/livez") == "ok\n" })
-	answer, err := client(t, alone).Get(soon(t), "key", clientv3.WithSerializable())
+	survivor.Launch(t, "--initial-advertise-peer-urls="+moved)
+	Eventually(t, "/livez", func() bool { return httpBody(survivor, "/livez") == "ok\n" })
+	response, err := client(t, survivor).Get(soon(t), "key", clientv3.WithSerializable())
 	require.NoError(t, err)
-	require.Len(t, answer.Kvs, 1)
-	require.NotEmpty(t, Database(t, alone))
-	require.Contains(t, page(alone, "/metrics"), "etcd_server_has_leader 0")
-	awaitLine(t, alone, fmt.Sprintf("etcdctl member update %x --peer-urls %s", id(t, alone), moved))
-	require.NotContains(t, alone.Log(), "ready to serve client requests")
+	require.Len(t, response.Kvs, 1)
+	require.NotEmpty(t, Database(t, survivor))
+	require.Contains(t, httpBody(survivor, "/metrics"), "etcd_server_has_leader 0")
+	awaitLine(t, survivor, fmt.Sprintf("etcdctl member update %x --peer-urls %s", id(t, survivor), moved))
+	require.NotContains(t, survivor.Log(), "ready to serve client requests")
 }

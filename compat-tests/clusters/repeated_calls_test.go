@@ -19,20 +19,20 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-// separable starts a cluster that its first member leads. cutOff separates the last member from the others.
-func separable(t *testing.T, kinds ...Kind) (members []*Server, cutOff func() (reconnect func())) {
+// startPartitionable starts a cluster that its first member leads. cutOff separates the last member from the others.
+func startPartitionable(t *testing.T, kinds ...Kind) (members []*Server, cutOff func() (reconnect func())) {
 	t.Helper()
 	NeedsEtched(t)
 	members, relays := behindRelays(t, kinds, 0)
 	last := members[len(members)-1]
 	return members, func() func() {
 		lead(t, members, members[0])
-		return separate(t, relays, last, id(t, last))
+		return partition(t, relays, last, id(t, last))
 	}
 }
 
-// separate cuts a member off from all others.
-func separate(t *testing.T, relays map[*Server]*PeerRelay, member *Server, memberID uint64) (reconnect func()) {
+// partition cuts a member off from all others.
+func partition(t *testing.T, relays map[*Server]*PeerRelay, member *Server, memberID uint64) (reconnect func()) {
 	relays[member].Stop()
 	for s, r := range relays {
 		if s != member {
@@ -65,8 +65,8 @@ func newLockQueue(t *testing.T, s *Server, name string) *lockQueue {
 		require.NoError(t, err)
 		*id = lease.ID
 	}
-	won, _ := q.call(s, q.holder)
-	require.NoError(t, <-won)
+	acquired, _ := q.call(s, q.holder)
+	require.NoError(t, <-acquired)
 	return q
 }
 
@@ -87,12 +87,12 @@ func (q *lockQueue) call(s *Server, lease clientv3.LeaseID) (<-chan error, conte
 
 // version counts the puts of the waiter's key. It is 0 without that key.
 func (q *lockQueue) version() int64 {
-	found, err := q.observer.Get(soon(q.T), fmt.Sprintf("%s/%x", q.name, q.waiter))
+	response, err := q.observer.Get(soon(q.T), fmt.Sprintf("%s/%x", q.name, q.waiter))
 	require.NoError(q.T, err)
-	if len(found.Kvs) == 0 {
+	if len(response.Kvs) == 0 {
 		return 0
 	}
-	return found.Kvs[0].Version
+	return response.Kvs[0].Version
 }
 
 // wait makes a call of the waiter, and returns when that watches its own key and the one before it.
@@ -122,7 +122,7 @@ func TestCanceledLockCallKeepsKeyAcquiredByItsRetry(t *testing.T) {
 	for _, second := range []Kind{Etched, Etcd} {
 		t.Run("repeated at "+string(second), func(t *testing.T) {
 			t.Parallel()
-			members, cutOff := separable(t, Etched, second, Etched)
+			members, cutOff := startPartitionable(t, Etched, second, Etched)
 			put(t, client(t, members[0]), "k", "v")
 			queues := map[*lockQueue]context.CancelFunc{}
 			for _, name := range queueNames {
@@ -135,8 +135,8 @@ func TestCanceledLockCallKeepsKeyAcquiredByItsRetry(t *testing.T) {
 			for q, cancel := range queues {
 				cancel()
 				q.release()
-				won, _ := q.call(members[1], q.waiter)
-				require.NoError(t, <-won)
+				acquired, _ := q.call(members[1], q.waiter)
+				require.NoError(t, <-acquired)
 			}
 			abandon()
 			if second == Etcd {
@@ -155,8 +155,8 @@ func TestCanceledLockCallKeepsKeyAcquiredByItsRetry(t *testing.T) {
 			for q := range queues {
 				// A further call waits for the cleanup of this member. It would create a deleted key again.
 				Within(t, time.Minute, "the end of the cleanup", func() bool {
-					won, _ := q.call(members[2], q.waiter)
-					return <-won == nil
+					acquired, _ := q.call(members[2], q.waiter)
+					return <-acquired == nil
 				})
 				require.Greater(t, q.version(), int64(1), "the key of the winner of the %s", q.name)
 			}
@@ -166,7 +166,7 @@ func TestCanceledLockCallKeepsKeyAcquiredByItsRetry(t *testing.T) {
 
 func TestLockKeyStaysUntilCallsOnAllMembersAreCanceled(t *testing.T) {
 	t.Parallel()
-	members, _ := separable(t, Etched, Etched, Etched)
+	members, _ := startPartitionable(t, Etched, Etched, Etched)
 	put(t, client(t, members[0]), "k", "v")
 	for _, name := range queueNames {
 		q := newLockQueue(t, members[0], name)
@@ -183,7 +183,7 @@ func TestLockKeyStaysUntilCallsOnAllMembersAreCanceled(t *testing.T) {
 
 func TestCompareOnlyTxnIsLinearizable(t *testing.T) {
 	t.Parallel()
-	members, cutOff := separable(t, Etched, Etched, Etched)
+	members, cutOff := startPartitionable(t, Etched, Etched, Etched)
 	writer, reader := client(t, members[0]), client(t, members[2])
 	put(t, reader, "k", "old")
 	reconnect := cutOff()
@@ -193,9 +193,9 @@ func TestCompareOnlyTxnIsLinearizable(t *testing.T) {
 	local, err := reader.Txn(soon(t)).If(isOld).Then(clientv3.OpGet("k", clientv3.WithSerializable())).Commit()
 	require.NoError(t, err)
 	require.True(t, local.Succeeded, "a serializable range asks for the state of this member")
-	brief, cancel := context.WithTimeout(t.Context(), time.Second)
+	shortCtx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
-	_, err = reader.Txn(brief).If(isOld).Commit()
+	_, err = reader.Txn(shortCtx).If(isOld).Commit()
 	require.Error(t, err, "this member cannot know the answer")
 
 	reconnect()
@@ -218,9 +218,9 @@ func TestDelayedProposalsDeleteAbandonedKeyButNotNewerLock(t *testing.T) {
 	relays[first].Hold(id(t, delayed))
 
 	unlock := &lockpb.UnlockRequest{Key: fmt.Appendf(nil, "lock/%x", relocked.holder)}
-	brief, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
+	shortCtx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
 	defer cancel()
-	_, err := lockpb.NewLockClient(delayed.Dial(t)).Unlock(brief, unlock)
+	_, err := lockpb.NewLockClient(delayed.Dial(t)).Unlock(shortCtx, unlock)
 	require.Error(t, err)
 	body, err := json.Marshal(map[string][]byte{"key": unlock.Key})
 	require.NoError(t, err)
@@ -231,8 +231,8 @@ func TestDelayedProposalsDeleteAbandonedKeyButNotNewerLock(t *testing.T) {
 	abandoned.release()
 	_, err = lockpb.NewLockClient(first.Dial(t)).Unlock(soon(t), unlock)
 	require.NoError(t, err)
-	won, _ := relocked.call(first, relocked.holder)
-	require.NoError(t, <-won)
+	acquired, _ := relocked.call(first, relocked.holder)
+	require.NoError(t, <-acquired)
 
 	relays[first].Heal()
 	relays[delayed].Heal()

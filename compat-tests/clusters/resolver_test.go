@@ -119,19 +119,19 @@ func TestSRVDiscoveryMatchesGoResolver(t *testing.T) {
 		names.Service("_etcd-server._tcp.e.host.test", dnsmessage.SRVResource{Port: 1, Target: dnsmessage.MustNewName("z.host.test.")})
 		names.Host("z.host.test")
 		for _, row := range []struct {
-			name, given, domain, settings string
-			onlyEtched                    bool
+			name, configured, domain, settings string
+			onlyEtched                         bool
 		}{
-			{name: "underscore", given: "my_app.test", domain: "my_app.test"},
-			{name: "underscore in the search list", given: "e", domain: "e.my_app.test", settings: "search my_app.test"},
-			{name: "search list before the host's domain", given: "e", domain: "e.d.test", settings: "nameserver 127.0.0.1\nsearch d.test"},
-			{name: "the host's domain", given: "f", domain: "f.host.test"},
-			{name: "no timeout", given: "d.test", domain: "d.test", settings: "nameserver 127.0.0.1\noptions timeout:0 attempts:9"},
-			{name: "no recursion", given: "d.test", domain: "d.test", settings: "nameserver 127.0.0.2\nnameserver 127.0.0.1"},
-			{name: "only TCP", given: "d.test", domain: "d.test", settings: "nameserver 127.0.0.3\noptions use-vc"},
-			{name: "truncated", given: "d.test", domain: "d.test", settings: "nameserver 127.0.0.4"},
-			{name: "needs EDNS", given: "d.test", domain: "d.test", settings: "nameserver 127.0.0.5"},
-			{name: "refuses EDNS", given: "d.test", domain: "d.test", settings: "nameserver 127.0.0.6", onlyEtched: true},
+			{name: "underscore", configured: "my_app.test", domain: "my_app.test"},
+			{name: "underscore in the search list", configured: "e", domain: "e.my_app.test", settings: "search my_app.test"},
+			{name: "search list before the host's domain", configured: "e", domain: "e.d.test", settings: "nameserver 127.0.0.1\nsearch d.test"},
+			{name: "the host's domain", configured: "f", domain: "f.host.test"},
+			{name: "no timeout", configured: "d.test", domain: "d.test", settings: "nameserver 127.0.0.1\noptions timeout:0 attempts:9"},
+			{name: "no recursion", configured: "d.test", domain: "d.test", settings: "nameserver 127.0.0.2\nnameserver 127.0.0.1"},
+			{name: "only TCP", configured: "d.test", domain: "d.test", settings: "nameserver 127.0.0.3\noptions use-vc"},
+			{name: "truncated", configured: "d.test", domain: "d.test", settings: "nameserver 127.0.0.4"},
+			{name: "needs EDNS", configured: "d.test", domain: "d.test", settings: "nameserver 127.0.0.5"},
+			{name: "refuses EDNS", configured: "d.test", domain: "d.test", settings: "nameserver 127.0.0.6", onlyEtched: true},
 		} {
 			for _, kind := range []Kind{Etcd, Etched} {
 				if row.onlyEtched && Binary(string(kind)) == Binary(string(Etcd)) {
@@ -139,7 +139,7 @@ func TestSRVDiscoveryMatchesGoResolver(t *testing.T) {
 				}
 				t.Run(fmt.Sprint(row.name, "/", kind), func(t *testing.T) {
 					ReplaceFile(t, fileWith(t, row.settings+"\n"), "/etc/resolv.conf")
-					member := PrepareCluster(t, []Kind{kind}, "--discovery-srv="+row.given).Members[0]
+					member := PrepareCluster(t, []Kind{kind}, "--discovery-srv="+row.configured).Members[0]
 					list(t, names, row.domain, []*Server{member})
 					hosts(names, row.domain, []*Server{member})
 					launchOnHost(t, member, "h.host.test")

@@ -20,34 +20,34 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-// withLeaderAt returns the members in an order that has the leader at this place.
-func withLeaderAt(t *testing.T, members []*Server, place int) []*Server {
+// withLeaderAt returns the members in an order that has the leader at this position.
+func withLeaderAt(t *testing.T, members []*Server, position int) []*Server {
 	t.Helper()
-	at := -1
+	leaderIndex := -1
 	Within(t, time.Minute, "a leader", func() bool {
-		at = slices.IndexFunc(members, func(s *Server) bool { return strings.Contains(page(s, "/metrics"), "etcd_server_is_leader 1") })
-		return at >= 0
+		leaderIndex = slices.IndexFunc(members, func(s *Server) bool { return strings.Contains(httpBody(s, "/metrics"), "etcd_server_is_leader 1") })
+		return leaderIndex >= 0
 	})
-	return slices.Insert(without(members, members[at]), place, members[at])
+	return slices.Insert(without(members, members[leaderIndex]), position, members[leaderIndex])
 }
 
 //test:long
 func TestRollingRestoreWithOldTokenServesSnapshotData(t *testing.T) {
 	setups := []setup{{}, {joins: true, byEtcdutl: true}, {joins: true, secure: true, distant: true}}
-	inSetups(t, setups, func(t *testing.T, u setup) {
+	forEachSetup(t, setups, func(t *testing.T, u setup) {
 		cluster := u.start(t, 3)
 		members := cluster.Members
 		file := saveSnapshot(t, members[0])
-		place := slices.IndexFunc(setups, func(other setup) bool { return other.String() == u.String() })
+		position := slices.IndexFunc(setups, func(other setup) bool { return other.String() == u.String() })
 		// The second time, the running members come from the same snapshot.
-		for again := range 2 {
-			lengthenLog(t, members[0], 20)
+		for attempt := range 2 {
+			appendEntries(t, members[0], 20)
 			setKey(t, members[0], "a mistake")
-			for _, s := range withLeaderAt(t, members, (place+again)%3) {
+			for _, s := range withLeaderAt(t, members, (position+attempt)%3) {
 				u.restore(t, cluster, s, file)
-				awaitVerdict(t, s)
+				awaitStartupDecision(t, s)
 			}
-			allServe(t, "first", members...)
+			requireAllServe(t, "first", members...)
 		}
 	})
 }
@@ -64,7 +64,7 @@ func copyData(t *testing.T, s *Server) (putBack func()) {
 }
 
 func TestRollingRollbackServesCopiedData(t *testing.T) {
-	inSetups(t, []setup{{}, {joins: true}}, func(t *testing.T, u setup) {
+	forEachSetup(t, []setup{{}, {joins: true}}, func(t *testing.T, u setup) {
 		members := u.start(t, 3).Members
 		killAll(members...)
 		putBack := map[*Server]func(){}
@@ -74,21 +74,22 @@ func TestRollingRollbackServesCopiedData(t *testing.T) {
 		RestartAll(t, members)
 		setKey(t, members[0], "a mistake")
 		for _, s := range members[:2] {
-			awaitKnown(t, s, members[2])
+			awaitProgressKnown(t, s, members[2])
 		}
 		for _, s := range members[:2] {
 			putBack[s]()
 			s.Launch(t)
-			staysOut(t, s)
+			requireStandby(t, s)
 		}
 		putBack[members[2]]()
 		members[2].Launch(t)
-		allServe(t, "first", members...)
+		requireAllServe(t, "first", members...)
 	})
 }
 
-// stillHas stops a member, and expects this value of "key" in a cluster that is recovered from its directory.
-func stillHas(t *testing.T, s *Server, value string, flags ...string) {
+// requireRecoverableValue stops a member, and expects this value of "key" in a cluster that is recovered from its
+// directory.
+func requireRecoverableValue(t *testing.T, s *Server, value string, flags ...string) {
 	t.Helper()
 	s.Kill()
 	require.Empty(t, setAside(t, s))
@@ -97,27 +98,27 @@ func stillHas(t *testing.T, s *Server, value string, flags ...string) {
 	runTool(t, "etchedutl", append([]string{"recover", s.DataDir, "--apply", "--data-dir", next.DataDir, "--name", next.Name(),
 		"--initial-cluster", recovered.Initial(), "--initial-advertise-peer-urls", next.PeerURL()}, flags...)...)
 	recovered.Begin(t)
-	allServe(t, value, next)
+	requireAllServe(t, value, next)
 }
 
 func TestSurvivorKeepsItsDataWhenWipedPeersFormNewCluster(t *testing.T) {
-	inSetups(t, []setup{{}, {secure: true, distant: true}}, func(t *testing.T, u setup) {
+	forEachSetup(t, []setup{{}, {secure: true, distant: true}}, func(t *testing.T, u setup) {
 		members := u.start(t, 3).Members
 		survivor := members[0]
 		survivor.Kill()
 		loseData(t, members[1:]...)
 		launchAll(t, members[1:]...)
 		setKey(t, members[1], "anew")
-		lengthenLog(t, members[1], 40)
+		appendEntries(t, members[1], 40)
 		survivor.Launch(t)
-		staysOut(t, survivor, "another history", "etchedutl recover", "member remove")
-		allServe(t, "anew", members[1:]...)
-		stillHas(t, survivor, "first")
+		requireStandby(t, survivor, "another history", "etchedutl recover", "member remove")
+		requireAllServe(t, "anew", members[1:]...)
+		requireRecoverableValue(t, survivor, "first")
 	})
 }
 
 func TestMemberDownDuringRestoreDoesNotJoinAndKeepsItsData(t *testing.T) {
-	inSetups(t, []setup{{joins: true}, {byEtcdutl: true}}, func(t *testing.T, u setup) {
+	forEachSetup(t, []setup{{joins: true}, {byEtcdutl: true}}, func(t *testing.T, u setup) {
 		cluster := u.start(t, 3)
 		old, restored := cluster.Members[0], cluster.Members[1:]
 		file := saveSnapshot(t, old)
@@ -125,7 +126,7 @@ func TestMemberDownDuringRestoreDoesNotJoinAndKeepsItsData(t *testing.T) {
 		for _, s := range cluster.Members {
 			lead(t, cluster.Members, s)
 		}
-		lengthenLog(t, old, 40)
+		appendEntries(t, old, 40)
 		setKey(t, old, "old")
 		killAll(cluster.Members...)
 		for _, s := range restored {
@@ -133,20 +134,20 @@ func TestMemberDownDuringRestoreDoesNotJoinAndKeepsItsData(t *testing.T) {
 		}
 		setKey(t, restored[0], "new")
 		old.Launch(t)
-		staysOut(t, old, "another history")
-		allServe(t, "new", restored...)
+		requireStandby(t, old, "another history")
+		requireAllServe(t, "new", restored...)
 		require.Empty(t, alarms(t, restored[0]))
-		stillHas(t, old, "old")
+		requireRecoverableValue(t, old, "old")
 	})
 }
 
 func TestMemberFrozenDuringRestoreServesNoLinearizableRead(t *testing.T) {
-	inSetups(t, []setup{{}, {byEtcdutl: true, secure: true, distant: true}}, func(t *testing.T, u setup) {
+	forEachSetup(t, []setup{{}, {byEtcdutl: true, secure: true, distant: true}}, func(t *testing.T, u setup) {
 		cluster := u.start(t, 3)
 		members := withLeaderAt(t, cluster.Members, map[bool]int{false: 1, true: 0}[u.distant])
 		old, restored := members[0], members[1:]
 		file := saveSnapshot(t, old)
-		lengthenLog(t, old, 40)
+		appendEntries(t, old, 40)
 		setKey(t, old, "old")
 		require.NoError(t, syscall.Kill(old.Pid(), syscall.SIGSTOP))
 		killAll(restored...)
@@ -156,24 +157,24 @@ func TestMemberFrozenDuringRestoreServesNoLinearizableRead(t *testing.T) {
 		setKey(t, restored[0], "new")
 		require.NoError(t, syscall.Kill(old.Pid(), syscall.SIGCONT))
 		// Readiness is a linearizable read.
-		staysOut(t, old, "another history")
-		allServe(t, "new", restored...)
+		requireStandby(t, old, "another history")
+		requireAllServe(t, "new", restored...)
 	})
 }
 
 //test:long
 func TestEmptyPeersOfRestoredMemberCopyItsDataOrFailToStart(t *testing.T) {
 	setups := []setup{{}, {joins: true}, {joins: true, byEtcdutl: true, secure: true, distant: true}}
-	inSetups(t, setups, func(t *testing.T, u setup) {
+	forEachSetup(t, setups, func(t *testing.T, u setup) {
 		cluster := u.start(t, 3)
 		restored, empty := cluster.Members[0], cluster.Members[1:]
 		file := saveSnapshot(t, restored)
 		loseData(t, cluster.Members...)
 		u.restore(t, cluster, restored, file)
-		Within(t, time.Minute, "/livez", func() bool { return page(restored, "/livez") == "ok\n" })
+		Within(t, time.Minute, "/livez", func() bool { return httpBody(restored, "/livez") == "ok\n" })
 		if u.joins {
 			launchAll(t, empty...)
-			allServe(t, "first", cluster.Members...)
+			requireAllServe(t, "first", cluster.Members...)
 			return
 		}
 		for _, s := range empty {
@@ -183,35 +184,35 @@ func TestEmptyPeersOfRestoredMemberCopyItsDataOrFailToStart(t *testing.T) {
 }
 
 func TestMemberAddedToRestoredClusterGetsSnapshotData(t *testing.T) {
-	inSetups(t, []setup{{}, {byEtcdutl: true}}, func(t *testing.T, u setup) {
+	forEachSetup(t, []setup{{}, {byEtcdutl: true}}, func(t *testing.T, u setup) {
 		file := saveSnapshot(t, u.start(t, 1).Members[0])
 		// A repair would hide the fault.
-		cluster := PrepareCluster(t, threeEtched, anyChange, "--feature-gates=SelfRepair=false")
+		cluster := PrepareCluster(t, threeEtched, noStrictReconfig, "--feature-gates=SelfRepair=false")
 		for _, s := range cluster.Members {
 			u.restore(t, cluster, s, file)
 		}
-		allServe(t, "first", cluster.Members...)
+		requireAllServe(t, "first", cluster.Members...)
 		next := cluster.Prepare(t, Etched)
-		addByHand(t, cluster.Members[0], next, false)
-		allServe(t, "first", cluster.Members...)
+		addManually(t, cluster.Members[0], next, false)
+		requireAllServe(t, "first", cluster.Members...)
 		cluster.Join(t, next)
-		allServe(t, "first", next)
+		requireAllServe(t, "first", next)
 	})
 }
 
 func TestPreRestoreAuthTokenIsRejectedWithoutWaiting(t *testing.T) {
-	inSetups(t, []setup{{secure: true}, {secure: true, byEtcdutl: true}}, func(t *testing.T, u setup) {
+	forEachSetup(t, []setup{{secure: true}, {secure: true, byEtcdutl: true}}, func(t *testing.T, u setup) {
 		cluster := u.start(t, 3)
 		first := cluster.Members[0]
 		file := saveSnapshot(t, first)
-		lengthenLog(t, first, 60)
+		appendEntries(t, first, 60)
 		login, err := client(t, first).Authenticate(soon(t), "root", "root")
 		require.NoError(t, err)
 		killAll(cluster.Members...)
 		for _, s := range cluster.Members {
 			u.restore(t, cluster, s, file)
 		}
-		allServe(t, "first", cluster.Members...)
+		requireAllServe(t, "first", cluster.Members...)
 		for _, s := range cluster.Members {
 			// A wait for the index would last for the server's request timeout of seven seconds.
 			ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(t.Context(), "token", login.Token), 6*time.Second)
@@ -235,7 +236,7 @@ func TestRestoreNeverLowersRaftTerm(t *testing.T) {
 	before, file := term(t, s), saveSnapshot(t, s)
 	for _, flags := range [][]string{nil, {"--bump-revision=1000", "--mark-compacted"}} {
 		setup{}.restore(t, cluster, s, file, flags...)
-		allServe(t, "first", s)
+		requireAllServe(t, "first", s)
 		require.Greater(t, term(t, s), before)
 	}
 }
@@ -257,17 +258,17 @@ func TestMembersRestoredByDifferentToolsFormOneCluster(t *testing.T) {
 	// The late member has the higher term, and must not undo this write.
 	setKey(t, members[1], "new")
 	setup{}.restore(t, cluster, members[2], file)
-	allServe(t, "new", members...)
+	requireAllServe(t, "new", members...)
 	sameHash(t, members)
 }
 
 func TestRolledBackVotersWaitWhileNewerLearnerRuns(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	cluster := setup{}.start(t, 3, anyChange)
+	cluster := setup{}.start(t, 3, noStrictReconfig)
 	voters, learner := cluster.Members, cluster.Prepare(t, Etched)
-	addByHand(t, voters[0], learner, true)
-	allServe(t, "first", voters...)
+	addManually(t, voters[0], learner, true)
+	requireAllServe(t, "first", voters...)
 	cluster.Join(t, learner)
 	awaitPeersFiles(t, voters, learner)
 	killAll(voters...)
@@ -278,15 +279,15 @@ func TestRolledBackVotersWaitWhileNewerLearnerRuns(t *testing.T) {
 	RestartAll(t, voters)
 	setKey(t, voters[0], "a mistake")
 	for _, s := range voters {
-		awaitKnown(t, s, learner)
+		awaitProgressKnown(t, s, learner)
 	}
 	for _, putBack := range copies {
 		putBack()
 	}
 	launchAll(t, voters...)
-	staysOut(t, voters[0], learner.PeerURL()+" may have them")
+	requireStandby(t, voters[0], learner.PeerURL()+" may have them")
 	learner.Kill()
-	allServe(t, "first", voters...)
+	requireAllServe(t, "first", voters...)
 }
 
 func TestRestoreWithoutWALDirExitsInsteadOfSelfRepair(t *testing.T) {

@@ -39,7 +39,7 @@ func dialServices(t *testing.T, s *Server) services {
 	}
 }
 
-func succeeds[Q, A any](t *testing.T, ctx context.Context, call func(context.Context, Q, ...grpc.CallOption) (A, error), request Q) A {
+func mustCall[Q, A any](t *testing.T, ctx context.Context, call func(context.Context, Q, ...grpc.CallOption) (A, error), request Q) A {
 	t.Helper()
 	response, err := call(ctx, request)
 	require.NoError(t, err)
@@ -48,20 +48,20 @@ func succeeds[Q, A any](t *testing.T, ctx context.Context, call func(context.Con
 
 // addUsers adds the administrators "root" and "admin", and "app" with an empty role of that name.
 func (s services) addUsers(t *testing.T) {
-	succeeds(t, soon(t), s.RoleAdd, &pb.AuthRoleAddRequest{Name: "app"})
+	mustCall(t, soon(t), s.RoleAdd, &pb.AuthRoleAddRequest{Name: "app"})
 	for user, role := range map[string]string{"root": "root", "admin": "root", "app": "app"} {
-		succeeds(t, soon(t), s.UserAdd, &pb.AuthUserAddRequest{Name: user, Password: "secret"})
-		succeeds(t, soon(t), s.UserGrantRole, &pb.AuthUserGrantRoleRequest{User: user, Role: role})
+		mustCall(t, soon(t), s.UserAdd, &pb.AuthUserAddRequest{Name: user, Password: "secret"})
+		mustCall(t, soon(t), s.UserGrantRole, &pb.AuthUserGrantRoleRequest{User: user, Role: role})
 	}
 }
 
 func (s services) enableAuth(t *testing.T) (root context.Context) {
-	succeeds(t, soon(t), s.AuthEnable, &pb.AuthEnableRequest{})
+	mustCall(t, soon(t), s.AuthEnable, &pb.AuthEnableRequest{})
 	return s.login(t, "root")
 }
 
 func (s services) login(t *testing.T, user string) context.Context {
-	token := succeeds(t, soon(t), s.Authenticate, &pb.AuthenticateRequest{Name: user, Password: "secret"}).Token
+	token := mustCall(t, soon(t), s.Authenticate, &pb.AuthenticateRequest{Name: user, Password: "secret"}).Token
 	return metadata.AppendToOutgoingContext(t.Context(), rpctypes.TokenFieldNameGRPC, token)
 }
 
@@ -117,15 +117,15 @@ func startLaggingCluster(t *testing.T) laggingCluster {
 		relays[members[2]].Narrow(bytes, ids[:2]...)
 	}}
 	c.follower.addUsers(t)
-	succeeds(t, soon(t), c.follower.LeaseGrant, &pb.LeaseGrantRequest{ID: 1, TTL: 600})
-	succeeds(t, soon(t), c.follower.LeaseGrant, &pb.LeaseGrantRequest{ID: 2, TTL: 600})
-	succeeds(t, soon(t), c.follower.Put, &pb.PutRequest{Key: []byte("k"), Lease: 1})
+	mustCall(t, soon(t), c.follower.LeaseGrant, &pb.LeaseGrantRequest{ID: 1, TTL: 600})
+	mustCall(t, soon(t), c.follower.LeaseGrant, &pb.LeaseGrantRequest{ID: 2, TTL: 600})
+	mustCall(t, soon(t), c.follower.Put, &pb.PutRequest{Key: []byte("k"), Lease: 1})
 	return c
 }
 
 func (c laggingCluster) lag(t *testing.T, ctx context.Context) {
 	c.narrow(3000)
-	succeeds(t, ctx, c.leader.Put, &pb.PutRequest{Key: []byte("large"), Value: []byte(strings.Repeat("v", 100_000))})
+	mustCall(t, ctx, c.leader.Put, &pb.PutRequest{Key: []byte("large"), Value: []byte(strings.Repeat("v", 100_000))})
 }
 
 func TestLaggingMemberEnforcesRevokedPermission(t *testing.T) {
@@ -134,16 +134,16 @@ func TestLaggingMemberEnforcesRevokedPermission(t *testing.T) {
 	for _, revocation := range []string{"UserRevokeRole", "UserChangePassword", "AuthEnable"} {
 		t.Run(revocation, func(t *testing.T) {
 			c := startLaggingCluster(t)
-			root, former, s := t.Context(), t.Context(), c.follower
+			root, staleCtx, s := t.Context(), t.Context(), c.follower
 			if revocation != "AuthEnable" {
-				root, former = s.enableAuth(t), s.login(t, "admin")
+				root, staleCtx = s.enableAuth(t), s.login(t, "admin")
 			}
-			unused := func() []string { return []string{"http://" + FreePort(t)} }
+			unusedURLs := func() []string { return []string{"http://" + FreePort(t)} }
 			calls := s.localCalls()
 			calls["Compact"] = asked(s.Compact, &pb.CompactionRequest{Revision: 2})
 			calls["Alarm"] = asked(s.Alarm, &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 1, Alarm: pb.AlarmType_NOSPACE})
-			calls["MemberAdd"] = asked(s.MemberAdd, &pb.MemberAddRequest{PeerURLs: unused(), IsLearner: true})
-			calls["MemberUpdate"] = asked(s.MemberUpdate, &pb.MemberUpdateRequest{ID: 1, PeerURLs: unused()})
+			calls["MemberAdd"] = asked(s.MemberAdd, &pb.MemberAddRequest{PeerURLs: unusedURLs(), IsLearner: true})
+			calls["MemberUpdate"] = asked(s.MemberUpdate, &pb.MemberUpdateRequest{ID: 1, PeerURLs: unusedURLs()})
 			calls["MemberRemove"] = asked(s.MemberRemove, &pb.MemberRemoveRequest{ID: 1})
 			calls["Downgrade"] = asked(s.Downgrade, &pb.DowngradeRequest{Action: pb.DowngradeRequest_CANCEL})
 			calls["LeaseTimeToLive"] = asked(s.LeaseTimeToLive, &pb.LeaseTimeToLiveRequest{ID: 1, Keys: true})
@@ -157,25 +157,25 @@ func TestLaggingMemberEnforcesRevokedPermission(t *testing.T) {
 			c.lag(t, root)
 			switch revocation {
 			case "UserRevokeRole":
-				succeeds(t, root, c.leader.UserRevokeRole, &pb.AuthUserRevokeRoleRequest{Name: "admin", Role: "root"})
+				mustCall(t, root, c.leader.UserRevokeRole, &pb.AuthUserRevokeRoleRequest{Name: "admin", Role: "root"})
 			case "UserChangePassword":
-				succeeds(t, root, c.leader.UserChangePassword, &pb.AuthUserChangePasswordRequest{Name: "admin", Password: "new"})
+				mustCall(t, root, c.leader.UserChangePassword, &pb.AuthUserChangePasswordRequest{Name: "admin", Password: "new"})
 			default:
 				c.leader.enableAuth(t)
 			}
-			var all sync.WaitGroup
+			var wg sync.WaitGroup
 			for name, call := range calls {
-				all.Go(func() {
-					assert.Regexp(t, "permission denied|invalid auth token|user name is empty", call(former), name)
+				wg.Go(func() {
+					assert.Regexp(t, "permission denied|invalid auth token|user name is empty", call(staleCtx), name)
 				})
 			}
 			// A read that times out shows that the member has lagged while the calls arrived.
-			brief, cancel := context.WithTimeout(root, 500*time.Millisecond)
+			shortCtx, cancel := context.WithTimeout(root, 500*time.Millisecond)
 			defer cancel()
-			_, err := s.Range(brief, &pb.RangeRequest{Key: []byte("k")})
+			_, err := s.Range(shortCtx, &pb.RangeRequest{Key: []byte("k")})
 			assert.Equal(t, codes.DeadlineExceeded, status.Code(err))
 			c.narrow(0)
-			all.Wait()
+			wg.Wait()
 		})
 	}
 }
@@ -185,12 +185,12 @@ func TestLaggingMemberRenewsLeasesButLeaksNoForbiddenKey(t *testing.T) {
 	t.Parallel()
 	c := startLaggingCluster(t)
 	root, app := c.follower.enableAuth(t), c.follower.login(t, "app")
-	succeeds(t, app, c.follower.LeaseGrant, &pb.LeaseGrantRequest{ID: 3, TTL: 15})
+	mustCall(t, app, c.follower.LeaseGrant, &pb.LeaseGrantRequest{ID: 3, TTL: 15})
 	c.lag(t, root)
-	succeeds(t, root, c.leader.Put, &pb.PutRequest{Key: []byte("secret"), Lease: 2})
+	mustCall(t, root, c.leader.Put, &pb.PutRequest{Key: []byte("secret"), Lease: 2})
 	keys, result := &pb.LeaseTimeToLiveRequest{ID: 2, Keys: true}, make(chan error, 1)
 	go func() { result <- asked(c.follower.LeaseTimeToLive, keys)(app) }()
-	succeeds(t, app, c.follower.Status, &pb.StatusRequest{})
+	mustCall(t, app, c.follower.Status, &pb.StatusRequest{})
 	renewals, err := c.follower.LeaseKeepAlive(app)
 	require.NoError(t, err)
 	require.NoError(t, renewals.Send(&pb.LeaseKeepAliveRequest{ID: 3}))
@@ -199,7 +199,7 @@ func TestLaggingMemberRenewsLeasesButLeaksNoForbiddenKey(t *testing.T) {
 	require.EqualValues(t, 15, renewed.TTL)
 	c.narrow(0)
 	require.ErrorIs(t, <-result, rpctypes.ErrGRPCPermissionDenied)
-	require.Len(t, succeeds(t, root, c.follower.LeaseTimeToLive, keys).Keys, 1)
+	require.Len(t, mustCall(t, root, c.follower.LeaseTimeToLive, keys).Keys, 1)
 }
 
 func TestLaggingMemberServesUsersWithUnchangedPermissions(t *testing.T) {
@@ -207,10 +207,10 @@ func TestLaggingMemberServesUsersWithUnchangedPermissions(t *testing.T) {
 	t.Parallel()
 	c := startLaggingCluster(t)
 	s, key := c.follower, []byte("k")
-	succeeds(t, soon(t), s.RoleGrantPermission, &pb.AuthRoleGrantPermissionRequest{Name: "app", Perm: &authpb.Permission{Key: key}})
+	mustCall(t, soon(t), s.RoleGrantPermission, &pb.AuthRoleGrantPermissionRequest{Name: "app", Perm: &authpb.Permission{Key: key}})
 	root, admin, app := s.enableAuth(t), s.login(t, "admin"), s.login(t, "app")
 	c.lag(t, root)
-	succeeds(t, root, c.leader.UserChangePassword, &pb.AuthUserChangePasswordRequest{Name: "admin", Password: "new"})
+	mustCall(t, root, c.leader.UserChangePassword, &pb.AuthUserChangePasswordRequest{Name: "admin", Password: "new"})
 	timeToLive := asked(s.LeaseTimeToLive, &pb.LeaseTimeToLiveRequest{ID: 1, Keys: true})
 	calls := s.localCalls()
 	calls["LeaseTimeToLive"] = timeToLive
@@ -223,10 +223,10 @@ func TestLaggingMemberServesUsersWithUnchangedPermissions(t *testing.T) {
 	require.ErrorIs(t, calls["HashKV"](app), rpctypes.ErrGRPCPermissionDenied)
 
 	// Callers whose rights have changed wait for the member.
-	succeeds(t, root, c.leader.RoleRevokePermission, &pb.AuthRoleRevokePermissionRequest{Role: "app", Key: key})
-	for _, former := range []context.Context{admin, app} {
-		brief, cancel := context.WithTimeout(former, time.Second)
-		assert.Equal(t, codes.DeadlineExceeded, status.Code(timeToLive(brief)))
+	mustCall(t, root, c.leader.RoleRevokePermission, &pb.AuthRoleRevokePermissionRequest{Role: "app", Key: key})
+	for _, staleCtx := range []context.Context{admin, app} {
+		shortCtx, cancel := context.WithTimeout(staleCtx, time.Second)
+		assert.Equal(t, codes.DeadlineExceeded, status.Code(timeToLive(shortCtx)))
 		cancel()
 	}
 }
@@ -262,18 +262,18 @@ func TestGrantReplacesOlderPermissionOnSameRange(t *testing.T) {
 					return &pb.AuthRoleGrantPermissionRequest{Name: "app", Perm: &authpb.Permission{PermType: kind, Key: key, RangeEnd: end}}
 				}
 				revoke := func(end []byte) {
-					succeeds(t, root, s.RoleRevokePermission, &pb.AuthRoleRevokePermissionRequest{Role: "app", Key: key, RangeEnd: end})
+					mustCall(t, root, s.RoleRevokePermission, &pb.AuthRoleRevokePermissionRequest{Role: "app", Key: key, RangeEnd: end})
 				}
 				ends := map[string][][]byte{"none": {end}, "older": {nil, end}, "newer": {end, nil}}[neighbour]
 				for _, end := range ends {
-					succeeds(t, root, s.RoleGrantPermission, grant(before, end))
+					mustCall(t, root, s.RoleGrantPermission, grant(before, end))
 				}
 				if neighbour == "older" && after != before && after != authpb.Permission_READWRITE {
 					require.ErrorIs(t, asked(s.RoleGrantPermission, grant(after, end))(app), rpctypes.ErrGRPCPermissionDenied, name)
 					require.ErrorContains(t, asked(s.RoleGrantPermission, grant(after, end))(root), "revoke that permission first", name)
 					revoke(end)
 				}
-				succeeds(t, root, s.RoleGrantPermission, grant(after, end))
+				mustCall(t, root, s.RoleGrantPermission, grant(after, end))
 				assert.Equal(t, after != authpb.Permission_READ, asked(s.Put, &pb.PutRequest{Key: inside})(app) == nil, name)
 				assert.Equal(t, after != authpb.Permission_WRITE, asked(s.Range, &pb.RangeRequest{Key: inside})(app) == nil, name)
 				for _, end := range ends {

@@ -13,11 +13,11 @@ import (
 func TestUnknownFeatureGateInEnvStopsEtchedButNotEtcd(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	const unknown = "ETCHED_FEATURE_GATES=FromALaterRelease=false"
-	StartIn(t, Etcd, []string{unknown})
+	const unknownGate = "ETCHED_FEATURE_GATES=FromALaterRelease=false"
+	StartIn(t, Etcd, []string{unknownGate})
 	s := Start(t, Etched)
 	s.Stop(t)
-	s.SetEnv(unknown)
+	s.SetEnv(unknownGate)
 	require.Contains(t, s.Refused(t), "FromALaterRelease")
 }
 

@@ -24,15 +24,15 @@ var missingLogFields = map[string][]string{
 	"leader failed to send out heartbeat": {"to"},
 }
 
-// compareLogs sets up a situation on both servers, and repeats its action until the server has logged all messages.
+// compareLogs sets up a scenario on both servers, and repeats its action until the server has logged all messages.
 // Then it compares their texts, levels and field names. These messages are searched for by etcd's FAQ, by OpenShift's log
 // analyzer, runbooks and must-gather scripts, and by Rancher's troubleshooting guide.
-func compareLogs(t *testing.T, situation func(Kind) (s *Server, action func()), messages ...string) {
+func compareLogs(t *testing.T, scenario func(Kind) (s *Server, action func()), messages ...string) {
 	t.Parallel()
 	NeedsEtched(t)
 	servers := map[Kind]*Server{}
 	for _, kind := range []Kind{Etcd, Etched} {
-		s, action := situation(kind)
+		s, action := scenario(kind)
 		for _, message := range messages {
 			Within(t, time.Minute, fmt.Sprint(kind, ": ", message), func() bool {
 				if len(s.Lines(message)) == 0 {
@@ -45,12 +45,12 @@ func compareLogs(t *testing.T, situation func(Kind) (s *Server, action func()), 
 		servers[kind] = s
 	}
 	for _, message := range messages {
-		theirs, ours := servers[Etcd].Lines(message), servers[Etched].Lines(message)[0]
-		require.Equal(t, []any{theirs[0]["msg"], theirs[0]["level"]}, []any{ours["msg"], ours["level"]})
-		for field := range theirs[0] {
-			isOptional := field == "error" || slices.ContainsFunc(theirs, func(line LogLine) bool { return line[field] == nil })
-			if !isOptional && (ours[field] == nil) != slices.Contains(missingLogFields[message], field) {
-				t.Errorf("field %q: etcd logs %v, and etched %v", field, theirs[0], ours)
+		etcdLines, etchedLine := servers[Etcd].Lines(message), servers[Etched].Lines(message)[0]
+		require.Equal(t, []any{etcdLines[0]["msg"], etcdLines[0]["level"]}, []any{etchedLine["msg"], etchedLine["level"]})
+		for field := range etcdLines[0] {
+			isOptional := field == "error" || slices.ContainsFunc(etcdLines, func(line LogLine) bool { return line[field] == nil })
+			if !isOptional && (etchedLine[field] == nil) != slices.Contains(missingLogFields[message], field) {
+				t.Errorf("field %q: etcd logs %v, and etched %v", field, etcdLines[0], etchedLine)
 			}
 		}
 	}

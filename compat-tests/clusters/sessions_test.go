@@ -57,27 +57,27 @@ func TestRequireLeaderSessionEndsOnPartitionedMember(t *testing.T) {
 				NeedsEtched(t)
 			}
 			members, relays := behindRelays(t, []Kind{setup.kind, setup.kind, setup.kind}, 0, "--bcrypt-cost=4")
-			cut := members[2]
-			cutID := id(t, cut)
+			isolated := members[2]
+			isolatedID := id(t, isolated)
 			if setup.flags != nil {
-				cut.Stop(t)
-				cut.Launch(t, setup.flags...)
-				put(t, client(t, cut), "k", "v")
+				isolated.Stop(t)
+				isolated.Launch(t, setup.flags...)
+				put(t, client(t, isolated), "k", "v")
 			}
 			if setup.hasAuth {
-				enableAuthWithRoot(t, cut)
+				enableAuthWithRoot(t, isolated)
 			}
-			c := rootAt(t, cut.Client)
+			c := rootClient(t, isolated.Client)
 			holder := longSession(t, clientv3.WithRequireLeader(t.Context()), c)
-			patient := longSession(t, t.Context(), c)
+			plainSession := longSession(t, t.Context(), c)
 			require.NoError(t, concurrency.NewMutex(holder, "job").Lock(soon(t)))
 			renewOften(t, c)
 
-			isolate(relays, cut, cutID)
+			isolate(relays, isolated, isolatedID)
 			Eventually(t, "the end of the session", func() bool { return hasEnded(holder) })
-			rival := longSession(t, t.Context(), rootAt(t, members[0].Client))
+			rival := longSession(t, t.Context(), rootClient(t, members[0].Client))
 			require.ErrorIs(t, concurrency.NewMutex(rival, "job").TryLock(soon(t)), concurrency.ErrLocked)
-			require.False(t, hasEnded(patient), "this session does not require a leader")
+			require.False(t, hasEnded(plainSession), "this session does not require a leader")
 		})
 	}
 }
@@ -87,17 +87,17 @@ func TestRequireLeaderSessionSurvivesLongElection(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members, relays := behindRelays(t, threeEtched, 0, "--bcrypt-cost=4", StableLeader)
-	cut := members[2]
-	cutID := id(t, cut)
-	enableAuthWithRoot(t, cut)
-	c := rootAt(t, cut.Client)
+	isolated := members[2]
+	isolatedID := id(t, isolated)
+	enableAuthWithRoot(t, isolated)
+	c := rootClient(t, isolated.Client)
 	session := longSession(t, clientv3.WithRequireLeader(t.Context()), c)
 	renewOften(t, c)
 
 	// The member reports this after one and a half election timeouts without a leader. etcd ends no stream before two.
-	isolate(relays, cut, cutID)
-	awaitImpairment(t, cut, "no_leader")
-	relays[cut].Start(t)
+	isolate(relays, isolated, isolatedID)
+	awaitImpairment(t, isolated, "no_leader")
+	relays[isolated].Start(t)
 	for _, relay := range relays {
 		relay.Heal()
 	}

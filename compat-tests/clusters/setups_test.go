@@ -18,8 +18,8 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-// standby is the log line of a member that stays alive, but does not serve.
-const standby = "waiting for the other members; no file was changed"
+// standbyLine is the log line of a member that stays alive, but does not serve.
+const standbyLine = "waiting for the other members; no file was changed"
 
 // setup is a way to run a cluster.
 type setup struct {
@@ -28,22 +28,22 @@ type setup struct {
 	joins           bool
 	// byEtcdutl is whether etcd's tool restores the snapshots.
 	byEtcdutl bool
-	// authority signs the certificates. inSetups makes it.
+	// authority signs the certificates. forEachSetup makes it.
 	authority *Authority
 }
 
 func (u setup) String() string {
-	words := []string{"cluster"}
-	for word, has := range map[string]bool{"secure": u.secure, "distant": u.distant, "AutoJoin": u.joins, "etcdutl": u.byEtcdutl} {
-		if has {
-			words = append(words, word)
+	parts := []string{"cluster"}
+	for label, enabled := range map[string]bool{"secure": u.secure, "distant": u.distant, "AutoJoin": u.joins, "etcdutl": u.byEtcdutl} {
+		if enabled {
+			parts = append(parts, label)
 		}
 	}
-	slices.Sort(words[1:])
-	return strings.Join(words, ",")
+	slices.Sort(parts[1:])
+	return strings.Join(parts, ",")
 }
 
-func inSetups(t *testing.T, setups []setup, body func(*testing.T, setup)) {
+func forEachSetup(t *testing.T, setups []setup, body func(*testing.T, setup)) {
 	t.Parallel()
 	NeedsEtched(t)
 	for _, u := range setups {
@@ -75,7 +75,7 @@ func (u setup) start(t *testing.T, size int, flags ...string) *Cluster {
 		runTool(t, "etcdctl", "--endpoints", first.Client, "user", "add", "root:root")
 		runTool(t, "etcdctl", "--endpoints", first.Client, "--command-timeout=30s", "auth", "enable")
 	}
-	allServe(t, "first", cluster.Members...)
+	requireAllServe(t, "first", cluster.Members...)
 	if size > 1 {
 		awaitPeersFiles(t, cluster.Members, cluster.Members...)
 	}
@@ -101,10 +101,10 @@ func peerCertificate(t *testing.T, authority *Authority) (flags []string) {
 		"--peer-trusted-ca-file=" + authority.File, "--peer-client-cert-auth"}
 }
 
-func runTool(t *testing.T, tool string, arguments ...string) {
+func runTool(t *testing.T, tool string, args ...string) {
 	t.Helper()
-	said, err := exec.CommandContext(t.Context(), Binary(tool), arguments...).CombinedOutput()
-	require.NoError(t, err, "%s", said)
+	output, err := exec.CommandContext(t.Context(), Binary(tool), args...).CombinedOutput()
+	require.NoError(t, err, "%s", output)
 }
 
 func saveSnapshot(t *testing.T, s *Server) string {
@@ -148,7 +148,7 @@ func loseData(t *testing.T, members ...*Server) {
 	}
 }
 
-func isReady(s *Server) bool { return page(s, "/readyz") == "ok\n" }
+func isReady(s *Server) bool { return httpBody(s, "/readyz") == "ok\n" }
 
 func awaitReady(t *testing.T, s *Server) {
 	t.Helper()
@@ -164,8 +164,8 @@ func setKey(t *testing.T, s *Server, value string) {
 	put(t, as(t, s, "root"), "key", value)
 }
 
-// lengthenLog adds so many entries.
-func lengthenLog(t *testing.T, s *Server, entries int) {
+// appendEntries adds so many entries.
+func appendEntries(t *testing.T, s *Server, entries int) {
 	t.Helper()
 	c, results := as(t, s, "root"), make(chan error, entries)
 	for number := range entries {
@@ -179,8 +179,8 @@ func lengthenLog(t *testing.T, s *Server, entries int) {
 	}
 }
 
-// allServe waits until these members are voters that serve. Their first answer must have this value of "key".
-func allServe(t *testing.T, value string, members ...*Server) {
+// requireAllServe waits until these members are voters that serve. Their first answer must have this value of "key".
+func requireAllServe(t *testing.T, value string, members ...*Server) {
 	t.Helper()
 	for _, s := range members {
 		awaitReady(t, s)
@@ -188,40 +188,41 @@ func allServe(t *testing.T, value string, members ...*Server) {
 	}
 }
 
-// staysOut waits until a member says that it waits, with these texts. It must not serve, exit or set a file aside.
-func staysOut(t *testing.T, s *Server, texts ...string) {
+// requireStandby waits until a member says that it waits, with these texts.
+// It must not serve, exit or set a file aside.
+func requireStandby(t *testing.T, s *Server, texts ...string) {
 	t.Helper()
 	Within(t, time.Minute, fmt.Sprintf("%s waits, and says %q", s.Name(), texts), func() bool {
 		require.True(t, s.Alive(), "%s has exited", s.Name())
 		require.False(t, isReady(s), "%s serves", s.Name())
 		require.Empty(t, setAside(t, s))
-		return slices.ContainsFunc(s.Lines(standby), func(line LogLine) bool {
+		return slices.ContainsFunc(s.Lines(standbyLine), func(line LogLine) bool {
 			return !slices.ContainsFunc(texts, func(text string) bool { return !strings.Contains(fmt.Sprint(line), text) })
 		})
 	})
 }
 
-// awaitVerdict waits until a member has decided what to do after its start.
-func awaitVerdict(t *testing.T, s *Server) {
+// awaitStartupDecision waits until a member has decided what to do after its start.
+func awaitStartupDecision(t *testing.T, s *Server) {
 	t.Helper()
 	Within(t, time.Minute, s.Name()+" serves, waits or exits", func() bool {
 		log := s.Log()
-		return !s.Alive() || strings.Contains(log, standby) || strings.Contains(log, "another history") || isReady(s)
+		return !s.Alive() || strings.Contains(log, standbyLine) || strings.Contains(log, "another history") || isReady(s)
 	})
 }
 
-// untilAccepted repeats a call, as a script does.
-func untilAccepted[Answer any](t *testing.T, call func(context.Context) (Answer, error)) Answer {
+// retryUntilAccepted repeats a call, as a script does.
+func retryUntilAccepted[Response any](t *testing.T, call func(context.Context) (Response, error)) Response {
 	t.Helper()
-	var answer Answer
+	var response Response
 	var last string
 	Within(t, 30*time.Second, "a call that is accepted", func() bool {
 		var err error
-		if answer, err = call(soon(t)); err != nil && err.Error() != last {
+		if response, err = call(soon(t)); err != nil && err.Error() != last {
 			last = err.Error()
 			t.Log(last)
 		}
 		return err == nil
 	})
-	return answer
+	return response
 }

@@ -15,7 +15,7 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-func inUse(t *testing.T, s *Server) int64 {
+func dbSizeInUse(t *testing.T, s *Server) int64 {
 	status, err := pb.NewMaintenanceClient(s.Dial(t)).Status(soon(t), &pb.StatusRequest{})
 	require.NoError(t, err)
 	return status.DbSizeInUse
@@ -46,11 +46,11 @@ func TestOldAndNewMemberReportSimilarSizeInUse(t *testing.T) {
 	old := cluster.Members[0]
 	joined := added(t, cluster, old, Etched)
 	require.NoError(t, newTenant(t, cluster.Members, 1).write("a", 0, 2100, 6_000_000))
-	awaitRest(t, joined, 4*time.Second)
+	awaitIdle(t, joined, 4*time.Second)
 	for _, member := range []*Server{old, joined} {
 		require.NoError(t, newTenant(t, []*Server{member}, 1).write("b", 0, 100, 1))
 	}
-	Eventually(t, "equal sizes in use", func() bool { return math.Abs(float64(inUse(t, old))/float64(inUse(t, joined))-1) < 0.1 })
+	Eventually(t, "equal sizes in use", func() bool { return math.Abs(float64(dbSizeInUse(t, old))/float64(dbSizeInUse(t, joined))-1) < 0.1 })
 }
 
 func TestSizeInUseMatchesDefragmentedSizeFarBelowQuota(t *testing.T) {
@@ -59,8 +59,8 @@ func TestSizeInUseMatchesDefragmentedSizeFarBelowQuota(t *testing.T) {
 	server := Start(t, Etched)
 	u := newTenant(t, []*Server{server}, 1)
 	require.NoError(t, u.write("a", 0, 2200, 6_000_000))
-	awaitRest(t, server, 4*time.Second)
-	before := inUse(t, server)
+	awaitIdle(t, server, 4*time.Second)
+	before := dbSizeInUse(t, server)
 	_, err := u.client.Defragment(soon(t), server.Client)
 	require.NoError(t, err)
 	status, err := u.client.Status(soon(t), server.Client)

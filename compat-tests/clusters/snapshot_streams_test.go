@@ -134,12 +134,12 @@ func TestStreamsAndPendingLocksSurviveSnapshotInstall(t *testing.T) {
 	withFollowerOfEachKind(t, func(t *testing.T, members []*Server, relays map[*Server]*PeerRelay) {
 		follower, writer := members[2], client(t, members[0])
 		var queues []*lockQueue
-		var wins []<-chan error
+		var acquisitions []<-chan error
 		for _, name := range []string{"released-lock", "lock", "election"} {
 			q := newLockQueue(t, members[0], name)
-			won, _ := q.call(follower, q.waiter)
+			acquired, _ := q.call(follower, q.waiter)
 			Eventually(t, "a waiting call", func() bool { return q.version() > 0 })
-			queues, wins = append(queues, q), append(wins, won)
+			queues, acquisitions = append(queues, q), append(acquisitions, acquired)
 		}
 		// The calls must have learned that their keys exist, because a pending proposal would fail.
 		sameHash(t, members)
@@ -167,7 +167,7 @@ func TestStreamsAndPendingLocksSurviveSnapshotInstall(t *testing.T) {
 		}
 		require.EqualValues(t, queues[2].holder, leaderLease())
 
-		reconnect := separate(t, relays, follower, id(t, follower))
+		reconnect := partition(t, relays, follower, id(t, follower))
 		put(t, writer, "config", "first")
 		put(t, writer, "config", "second")
 		queues[0].release()
@@ -182,14 +182,14 @@ func TestStreamsAndPendingLocksSurviveSnapshotInstall(t *testing.T) {
 			require.Equal(t, expected, watch.values(t, 3))
 		}
 		renew()
-		require.NoError(t, <-wins[0])
+		require.NoError(t, <-acquisitions[0])
 		if follower.Kind == Etched {
 			Within(t, time.Minute, "the release of the old database", func() bool { return !holdsReplacedDatabase(t, follower) })
 		}
-		for at, q := range queues[1:] {
-			require.Empty(t, wins[1+at], "a call ends before its turn")
+		for i, q := range queues[1:] {
+			require.Empty(t, acquisitions[1+i], "a call ends before its turn")
 			q.release()
-			require.NoError(t, <-wins[1+at])
+			require.NoError(t, <-acquisitions[1+i])
 		}
 		require.EqualValues(t, queues[2].waiter, leaderLease())
 	})
@@ -200,12 +200,12 @@ func TestWatchIsCanceledIfSnapshotCompactedItsEvents(t *testing.T) {
 	withFollowerOfEachKind(t, func(t *testing.T, members []*Server, relays map[*Server]*PeerRelay) {
 		first := dialServices(t, members[0])
 		watch := rawWatch(t, t.Context(), dialServices(t, members[2]), "config")
-		reconnect := separate(t, relays, members[2], id(t, members[2]))
+		reconnect := partition(t, relays, members[2], id(t, members[2]))
 		var revision int64
 		for range 3 {
-			revision = succeeds(t, soon(t), first.Put, &pb.PutRequest{Key: []byte("config")}).Header.Revision
+			revision = mustCall(t, soon(t), first.Put, &pb.PutRequest{Key: []byte("config")}).Header.Revision
 		}
-		succeeds(t, soon(t), first.Compact, &pb.CompactionRequest{Revision: revision, Physical: true})
+		mustCall(t, soon(t), first.Compact, &pb.CompactionRequest{Revision: revision, Physical: true})
 		rejoinBySnapshot(t, t.Context(), members, reconnect)
 		response, err := watch.Recv()
 		require.NoError(t, err)
@@ -231,7 +231,7 @@ func TestSlowSnapshotDownloadSurvivesSnapshotInstall(t *testing.T) {
 		part, err := download.Recv()
 		require.NoError(t, err)
 
-		rejoinBySnapshot(t, t.Context(), members, separate(t, relays, follower, id(t, follower)))
+		rejoinBySnapshot(t, t.Context(), members, partition(t, relays, follower, id(t, follower)))
 		if follower.Kind == Etched {
 			require.True(t, holdsReplacedDatabase(t, follower))
 		}

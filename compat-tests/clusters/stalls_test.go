@@ -31,24 +31,24 @@ func TestLeaderWithHungApplyKeepsServingThenTransfersLeadership(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, []Kind{Etched, Etched, Etched}).Members
-	old := leader(t, members)
-	others, oldID := without(members, old), id(t, old)
+	oldLeader := leader(t, members)
+	others, oldID := without(members, oldLeader), id(t, oldLeader)
 	follower := client(t, others[0])
 	lease := leased(t, follower)
-	get(t, client(t, old), "leased", "v")
-	goOn := hang(t, old, "apply")
+	get(t, client(t, oldLeader), "leased", "v")
+	resume := hang(t, oldLeader, "apply")
 	writes := 0
 	Within(t, time.Minute, "another leader", func() bool {
 		put(t, follower, "key", "v")
 		renewed(t, []*clientv3.Client{follower}, lease)
 		writes++
-		now := leaderSeenBy(t, follower, others[0])
-		return now != 0 && now != oldID
+		current := leaderSeenBy(t, follower, others[0])
+		return current != 0 && current != oldID
 	})
-	goOn()
+	resume()
 	require.Greater(t, writes, 2, "writes and renewals go on under the old leader")
-	awaitLine(t, old, "apply has made no progress")
-	get(t, client(t, old), "leased", "v")
+	awaitLine(t, oldLeader, "apply has made no progress")
+	get(t, client(t, oldLeader), "leased", "v")
 	sameHash(t, members)
 }
 
@@ -63,22 +63,22 @@ func TestLeaseSurvivesRenewalStalledOnNetworkThread(t *testing.T) {
 	lease, err := c.Grant(soon(t), leaseSeconds)
 	require.NoError(t, err)
 	// The thread notices a first lease within a second.
-	var answer *clientv3.LeaseKeepAliveResponse
-	for began := time.Now(); time.Since(began) < time.Second; {
-		answer, err = c.KeepAliveOnce(soon(t), lease.ID)
+	var response *clientv3.LeaseKeepAliveResponse
+	for start := time.Now(); time.Since(start) < time.Second; {
+		response, err = c.KeepAliveOnce(soon(t), lease.ID)
 		require.NoError(t, err)
 	}
-	goOn := hang(t, server, "network-0")
+	resume := hang(t, server, "network-0")
 	done := make(chan error, 1)
 	go func() {
-		answer, err = c.KeepAliveOnce(soon(t), lease.ID)
+		response, err = c.KeepAliveOnce(soon(t), lease.ID)
 		done <- err
 	}()
 	// This is the slow disk. It takes longer than the lease lasts.
 	time.Sleep((leaseSeconds + 2) * time.Second)
-	goOn()
+	resume()
 	require.NoError(t, <-done)
-	require.EqualValues(t, leaseSeconds, answer.TTL)
+	require.EqualValues(t, leaseSeconds, response.TTL)
 }
 
 func TestMemberMissingAcknowledgedEntriesDoesNotRejoin(t *testing.T) {
@@ -87,36 +87,36 @@ func TestMemberMissingAcknowledgedEntriesDoesNotRejoin(t *testing.T) {
 	// With a long election timeout, the leader stays. Another one would not know what the member has acknowledged.
 	members := StartCluster(t, []Kind{Etched, Etched, Etched}, "--election-timeout=5000").Members
 	first := leader(t, members)
-	back, writer := without(members, first)[0], client(t, first)
-	backID, older := id(t, back), t.TempDir()
-	back.Stop(t)
-	require.NoError(t, os.CopyFS(older, os.DirFS(back.DataDir)))
-	back.Restart(t)
+	returning, writer := without(members, first)[0], client(t, first)
+	backID, older := id(t, returning), t.TempDir()
+	returning.Stop(t)
+	require.NoError(t, os.CopyFS(older, os.DirFS(returning.DataDir)))
+	returning.Restart(t)
 	// Without the third member, a write shows that the leader has the acknowledgement of this one.
-	third := without(without(members, first), back)[0]
+	third := without(without(members, first), returning)[0]
 	third.Stop(t)
 	put(t, writer, "key", "v")
 	third.Restart(t)
-	back.Stop(t)
-	require.NoError(t, os.RemoveAll(back.DataDir))
-	require.NoError(t, os.CopyFS(back.DataDir, os.DirFS(older)))
+	returning.Stop(t)
+	require.NoError(t, os.RemoveAll(returning.DataDir))
+	require.NoError(t, os.CopyFS(returning.DataDir, os.DirFS(older)))
 
-	back.Launch(t)
-	staysOut(t, back, "lost-entries records", fmt.Sprintf("etcdctl member remove %x", backID))
-	require.Contains(t, back.Log(), "but its raft log ends at")
-	back.Kill()
+	returning.Launch(t)
+	requireStandby(t, returning, "lost-entries records", fmt.Sprintf("etcdctl member remove %x", backID))
+	require.Contains(t, returning.Log(), "but its raft log ends at")
+	returning.Kill()
 	get(t, writer, "key", "v")
 
 	// No leader is left that could notice the loss.
 	first.Kill()
 	third.Kill()
-	back.Launch(t)
-	staysOut(t, back, "lost-entries records")
-	back.Kill()
-	require.Contains(t, back.Refused(t, "--feature-gates=SelfRepair=false"), "lost-entries records")
-	require.Equal(t, 1, back.Ended(t))
-	back.RestartWith(t, "--force-new-cluster")
-	put(t, client(t, back), "key", "alone")
+	returning.Launch(t)
+	requireStandby(t, returning, "lost-entries records")
+	returning.Kill()
+	require.Contains(t, returning.Refused(t, "--feature-gates=SelfRepair=false"), "lost-entries records")
+	require.Equal(t, 1, returning.Ended(t))
+	returning.RestartWith(t, "--force-new-cluster")
+	put(t, client(t, returning), "key", "alone")
 }
 
 func TestNoSpaceAlarmIsVisibleOnceWriteIsRejected(t *testing.T) {
@@ -159,15 +159,15 @@ func TestLeasesExpireWhileTransactionsOverwriteManyKeys(t *testing.T) {
 		_, err = c.Txn(soon(t)).Then(puts...).Commit()
 		require.NoError(t, err, "after lease %x", lease.ID)
 	}
-	for began := time.Now(); ; {
-		require.Less(t, time.Since(began), 2*time.Minute, "the leases do not expire")
+	for start := time.Now(); ; {
+		require.Less(t, time.Since(start), 2*time.Minute, "the leases do not expire")
 		for range 10 {
 			_, err := c.Txn(soon(t)).Then(puts...).Commit()
 			require.NoError(t, err)
 		}
-		left, err := c.Leases(soon(t))
+		remaining, err := c.Leases(soon(t))
 		require.NoError(t, err)
-		if len(left.Leases) == 0 {
+		if len(remaining.Leases) == 0 {
 			break
 		}
 	}

@@ -23,19 +23,19 @@ import (
 func TestStatusAdviceIgnoresEndpointsInShellEnvironment(t *testing.T) {
 	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
 		full, other := Start(t, kind, "--quota-backend-bytes=1000000"), Start(t, kind)
-		toFull, toOther, value := client(t, full), client(t, other), make([]byte, 100_000)
+		fullClient, otherClient, value := client(t, full), client(t, other), make([]byte, 100_000)
 		// The other server gets more revisions, so that it would accept the compaction.
 		Within(t, time.Minute, "a full store", func() bool {
-			put(t, toOther, "k", "v")
+			put(t, otherClient, "k", "v")
 			rand.Read(value)
-			_, err := toFull.Put(soon(t), "k", string(value))
+			_, err := fullClient.Put(soon(t), "k", string(value))
 			return err != nil && strings.Contains(err.Error(), "space exceeded")
 		})
-		status := statusThrough(t, full)
-		alarm := status.finds(3, "alarm-nospace")
+		status := statusVia(t, full)
+		alarm := status.awaitFindings(3, "alarm-nospace")
 		require.Contains(t, alarm.Advice, "discards")
-		alarm.follow(t, other)
-		_, err := toOther.Get(soon(t), "k", clientv3.WithRev(2))
+		alarm.runCommand(t, other)
+		_, err := otherClient.Get(soon(t), "k", clientv3.WithRev(2))
 		require.NoError(t, err)
 		status.healthy()
 	})
@@ -45,12 +45,12 @@ func TestStatusReportsUnknownForRefusedAdvertisedClientURL(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, StableLeader, "--advertise-client-urls=http://"+FreePort(t)).Members
-	report := statusThrough(t, members[0]).await("two unknown members", func(report statusReport) bool {
+	report := statusVia(t, members[0]).await("two unknown members", func(report statusReport) bool {
 		return strings.Contains(report.output, `"takesWrites":true`) && strings.Count(report.output, `"state":"unknown"`) == 2
 	})
 	require.Nil(t, report.CanLose)
 	require.NotContains(t, report.output, "member-catching-up")
-	statusThrough(t, members[0], "--endpoints="+members[1].Client, "--endpoints="+members[2].Client).healthy()
+	statusVia(t, members[0], "--endpoints="+members[1].Client, "--endpoints="+members[2].Client).healthy()
 }
 
 func TestStatusUsesSeparateHTTPPortAndDetectsClockDrift(t *testing.T) {
@@ -76,11 +76,11 @@ func TestStatusUsesSeparateHTTPPortAndDetectsClockDrift(t *testing.T) {
 		t.Cleanup(server.Close)
 		endpoints = append(endpoints, "--endpoints="+server.URL)
 	}
-	require.Contains(t, statusThrough(t, members[0]).healthy().output, "--listen-client-http-urls")
-	status := statusThrough(t, members[0], endpoints...)
+	require.Contains(t, statusVia(t, members[0]).healthy().output, "--listen-client-http-urls")
+	status := statusVia(t, members[0], endpoints...)
 	status.healthy()
 	drift.Store(int64(time.Hour))
-	require.Contains(t, status.finds(2, "clock-drift m2").Evidence, "ahead of")
+	require.Contains(t, status.awaitFindings(2, "clock-drift m2").Evidence, "ahead of")
 }
 
 func TestStatusDetectsHungDiskWithoutMetrics(t *testing.T) {
@@ -89,12 +89,12 @@ func TestStatusDetectsHungDiskWithoutMetrics(t *testing.T) {
 	members := StartCluster(t, threeEtched, StableLeader).Members
 	members[1].Kill()
 	members[1].Launch(t, "--listen-client-http-urls=http://"+FreePort(t))
-	status := statusThrough(t, members[0])
+	status := statusVia(t, members[0])
 	status.healthy()
 	lead(t, members, members[0])
 	defer hang(t, members[1], "log")()
 	put(t, client(t, members[0]), "k", "v")
-	status.finds(2, "disk-hangs m1")
+	status.awaitFindings(2, "disk-hangs m1")
 }
 
 func TestLogAndStatusReportLoopbackOnlyPeerPort(t *testing.T) {
@@ -111,7 +111,7 @@ func TestLogAndStatusReportLoopbackOnlyPeerPort(t *testing.T) {
 	hidden.Stop(t)
 	hidden.Launch(t)
 	awaitLine(t, hidden, warning)
-	statusThrough(t, members[0]).await("the setting", func(report statusReport) bool {
+	statusVia(t, members[0]).await("the setting", func(report statusReport) bool {
 		for _, f := range report.Findings {
 			if f.Member == "m2" && strings.Contains(f.Advice, warning) {
 				return true

@@ -17,36 +17,36 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-func (c statusCommand) settles() statusReport {
+func (c statusCommand) requireSettled() statusReport {
 	c.t.Helper()
 	report := c.run("--wait=2m", "--command-timeout=20s")
 	require.Zero(c.t, report.code)
 	return report
 }
 
-// blocks requires a finding that also makes --wait fail.
-func (c statusCommand) blocks(wanted string) statusFinding {
+// requireBlocking requires a finding that also makes --wait fail.
+func (c statusCommand) requireBlocking(want string) statusFinding {
 	c.t.Helper()
-	found := c.finds(2, wanted)
+	finding := c.awaitFindings(2, want)
 	require.NotZero(c.t, c.run("--wait=1s").code)
-	return found
+	return finding
 }
 
 func TestStatusReportsRepeatedCrashesUntilGracefulRestart(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	s := Start(t, Etched)
-	status := statusThrough(t, s)
+	status := statusVia(t, s)
 	for range 3 {
-		status.settles()
+		status.requireSettled()
 		s.Kill()
 		s.Restart(t)
 	}
-	status.blocks("crashes-repeated")
+	status.requireBlocking("crashes-repeated")
 	s.Stop(t)
 	require.NoFileExists(t, filepath.Join(s.DataDir, "member", "running"))
 	s.Restart(t)
-	require.Regexp(t, `"uptimeSeconds":\d`, status.settles().output)
+	require.Regexp(t, `"uptimeSeconds":\d`, status.requireSettled().output)
 }
 
 func TestStatusReportsFiveLeaderCrashes(t *testing.T) {
@@ -58,17 +58,17 @@ func TestStatusReportsFiveLeaderCrashes(t *testing.T) {
 		s.Kill()
 		s.Restart(t)
 	}
-	statusThrough(t, members[0]).blocks("crashes-repeated")
+	statusVia(t, members[0]).requireBlocking("crashes-repeated")
 }
 
 func TestStatusReportsEtcd35MemberInNewerCluster(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched).Members
-	old, status := members[2], statusThrough(t, members[0])
+	old, status := members[2], statusVia(t, members[0])
 	Within(t, time.Minute, "the cluster version", func() bool {
-		answer, err := client(t, old).Status(soon(t), old.URL())
-		return err == nil && answer.StorageVersion == "3.7.0"
+		response, err := client(t, old).Status(soon(t), old.URL())
+		return err == nil && response.StorageVersion == "3.7.0"
 	})
 	old.Stop(t)
 	converted := old.DataDir + ".etcd"
@@ -76,7 +76,7 @@ func TestStatusReportsEtcd35MemberInNewerCluster(t *testing.T) {
 	require.NoError(t, err, "%s", output)
 	old.Kind, old.DataDir = "etcd-3.5", converted
 	old.Restart(t)
-	status.blocks("version-too-old m2")
+	status.requireBlocking("version-too-old m2")
 }
 
 //test:long
@@ -87,7 +87,7 @@ func TestStatusPassesDuringRollingRestartOfFiveLeaders(t *testing.T) {
 			lead(t, members, s)
 			s.Stop(t)
 			s.Restart(t)
-			require.NotContains(t, statusThrough(t, s).settles().output, "crashes-repeated")
+			require.NotContains(t, statusVia(t, s).requireSettled().output, "crashes-repeated")
 		}
 	})
 }
@@ -95,9 +95,9 @@ func TestStatusPassesDuringRollingRestartOfFiveLeaders(t *testing.T) {
 func TestStatusReportsFourthRestartOfOneMember(t *testing.T) {
 	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
 		members := StartCluster(t, []Kind{Etched, Etched, kind}).Members
-		status := statusThrough(t, members[0])
+		status := statusVia(t, members[0])
 		for range 4 {
-			status.settles()
+			status.requireSettled()
 			if kind == Etcd {
 				members[2].Kill()
 			} else {
@@ -105,7 +105,7 @@ func TestStatusReportsFourthRestartOfOneMember(t *testing.T) {
 			}
 			members[2].Restart(t)
 		}
-		status.blocks("restarts-repeated m2")
+		status.requireBlocking("restarts-repeated m2")
 	})
 }
 
@@ -118,7 +118,7 @@ func TestStatusPassesDuringRepeatedRollingRestarts(t *testing.T) {
 		for _, s := range members {
 			s.Stop(t)
 			s.Restart(t)
-			require.NotContains(t, statusThrough(t, s).settles().output, "-repeated")
+			require.NotContains(t, statusVia(t, s).requireSettled().output, "-repeated")
 		}
 		slices.Reverse(members)
 	}
@@ -130,12 +130,12 @@ func TestStatusDoesNotReportPowerFailureAsCrashLoop(t *testing.T) {
 	members := StartCluster(t, threeEtched, StableLeader).Members
 	killAll(members...)
 	RestartAll(t, members)
-	status := statusThrough(t, members[0])
-	status.settles()
+	status := statusVia(t, members[0])
+	status.requireSettled()
 	for _, s := range members {
 		lead(t, members, s)
 	}
-	require.NotContains(t, status.settles().output, "crashes-repeated")
+	require.NotContains(t, status.requireSettled().output, "crashes-repeated")
 }
 
 func TestStatusIgnoresRequestedLeaderTransfers(t *testing.T) {
@@ -145,7 +145,7 @@ func TestStatusIgnoresRequestedLeaderTransfers(t *testing.T) {
 	for _, s := range slices.Repeat(members, 2) {
 		lead(t, members, s)
 	}
-	require.NotContains(t, statusThrough(t, members[0]).settles().output, "leader-unstable")
+	require.NotContains(t, statusVia(t, members[0]).requireSettled().output, "leader-unstable")
 }
 
 func TestStatusDetectsFrozenMemberEvenWhenCPUStarved(t *testing.T) {
@@ -154,7 +154,7 @@ func TestStatusDetectsFrozenMemberEvenWhenCPUStarved(t *testing.T) {
 	members := StartCluster(t, threeEtched).Members
 	signal(t, members[2], syscall.SIGSTOP)
 	defer members[2].Kill()
-	statusThrough(t, members[0]).finds(2, "member-hangs m2")
+	statusVia(t, members[0]).awaitFindings(2, "member-hangs m2")
 	WithinSlowly(t, 2*time.Minute, "the finding", func() bool {
 		var output strings.Builder
 		command := exec.CommandContext(t.Context(), Binary("etchedutl"), "status", "--endpoints="+members[0].Client)
@@ -177,33 +177,33 @@ func TestStatusReportsForceNewClusterOnlyWithOtherMembers(t *testing.T) {
 	NeedsEtched(t)
 	cluster := StartCluster(t, []Kind{Etched})
 	first, second := cluster.Members[0], cluster.Prepare(t, Etched)
-	status := statusThrough(t, first)
+	status := statusVia(t, first)
 	first.Stop(t)
 	first.RestartWith(t, "--force-new-cluster")
-	status.settles()
-	addByHand(t, first, second, true)
+	status.requireSettled()
+	addManually(t, first, second, true)
 	cluster.Join(t, second)
-	require.Contains(t, status.blocks("force-new-cluster m0").Advice, "restart that member directly")
+	require.Contains(t, status.requireBlocking("force-new-cluster m0").Advice, "restart that member directly")
 	first.Stop(t)
 	first.Restart(t)
-	status.settles()
+	status.requireSettled()
 }
 
 func TestStatusDistinguishesMistakenForceNewClusterFromRecovery(t *testing.T) {
 	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
 		members := StartCluster(t, []Kind{Etched, kind, kind}).Members
-		status := statusThrough(t, members[0])
+		status := statusVia(t, members[0])
 		members[0].Stop(t)
 		members[0].RestartWith(t, "--force-new-cluster")
-		status.blocks("members-forced-out m0")
+		status.requireBlocking("members-forced-out m0")
 		members[0].Stop(t)
 		members[0].Restart(t)
-		status.settles()
+		status.requireSettled()
 
 		members = StartCluster(t, []Kind{Etched, kind, kind}).Members
 		killAll(members...)
 		members[0].RestartWith(t, "--force-new-cluster")
-		statusThrough(t, members[0]).settles()
+		statusVia(t, members[0]).requireSettled()
 	})
 }
 
@@ -211,19 +211,19 @@ func TestStatusReportsMissingDataFileUntilRestored(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	s := Start(t, Etched)
-	status := statusThrough(t, s)
+	status := statusVia(t, s)
 	_, err := client(t, s).Defragment(t.Context(), s.URL())
 	require.NoError(t, err)
 	require.NotContains(t, status.run().output, "file-gone")
 	for _, name := range []string{"snap/db", "wal/0000000000000000-0000000000000000.wal"} {
 		file := filepath.Join(s.DataDir, "member", name)
 		require.NoError(t, os.Rename(file, file+".moved"))
-		status.blocks("file-gone")
+		status.requireBlocking("file-gone")
 		Within(t, time.Minute, "the path in the log", func() bool {
 			return slices.ContainsFunc(s.Lines("a data file is gone"), func(line LogLine) bool { return line["path"] == file })
 		})
 		require.NoError(t, os.Rename(file+".moved", file))
-		status.settles()
+		status.requireSettled()
 	}
 }
 
@@ -235,7 +235,7 @@ func TestSnapshotSaveRescuesDataAfterFilesAreDeleted(t *testing.T) {
 	for _, name := range []string{"snap/db", "wal/0000000000000000-0000000000000000.wal"} {
 		require.NoError(t, os.Remove(filepath.Join(s.DataDir, "member", name)))
 	}
-	require.Contains(t, statusThrough(t, s).blocks("file-gone").Advice, "snapshot save")
+	require.Contains(t, statusVia(t, s).requireBlocking("file-gone").Advice, "snapshot save")
 	snapshot := filepath.Join(t.TempDir(), "snapshot.db")
 	runTool(t, "etcdctl", "snapshot", "save", snapshot, "--endpoints="+s.Client)
 	s.Kill()
@@ -255,41 +255,41 @@ func TestStatusPassesWithUnusedExpiredCertificate(t *testing.T) {
 		c.NotAfter = time.Now().Add(-time.Hour)
 	})
 	s := Start(t, Etched, "--peer-cert-file="+pair.CertFile, "--peer-key-file="+pair.KeyFile)
-	require.Contains(t, statusThrough(t, s).settles().output, "no advertised peer URL uses TLS")
+	require.Contains(t, statusVia(t, s).requireSettled().output, "no advertised peer URL uses TLS")
 }
 
 func TestStatusReportsMissingDirectoryUntilRestored(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	s := Start(t, Etched)
-	status, directory := statusThrough(t, s), filepath.Join(s.DataDir, "member", "snap")
+	status, directory := statusVia(t, s), filepath.Join(s.DataDir, "member", "snap")
 	require.NoError(t, os.Rename(directory, directory+".moved"))
 	require.Contains(t, status.run("--command-timeout=20s").output, `"id":"directory-gone"`)
 	require.NoError(t, os.Rename(directory+".moved", directory))
-	status.settles()
+	status.requireSettled()
 }
 
 func TestStatusReportsRejectedTokenAndUnusableJWTKeys(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	right, odd, key := filepath.Join(t.TempDir(), "key"), filepath.Join(t.TempDir(), "key"), rand.Text()
+	rightKey, wrongKey, key := filepath.Join(t.TempDir(), "key"), filepath.Join(t.TempDir(), "key"), rand.Text()
 	write := func(path, key string) string {
 		require.NoError(t, os.WriteFile(path, []byte(key), 0o600))
 		return "--auth-token=jwt,sign-method=HS256,priv-key=" + path
 	}
-	members := StartCluster(t, threeEtched, "--bcrypt-cost=4", write(right, key)).Members
+	members := StartCluster(t, threeEtched, "--bcrypt-cost=4", write(rightKey, key)).Members
 	members[2].Stop(t)
-	members[2].RestartWith(t, write(odd, rand.Text()))
+	members[2].RestartWith(t, write(wrongKey, rand.Text()))
 	runTool(t, "etcdctl", "user", "add", "root:root", "--command-timeout=1m", "--endpoints="+members[0].Client)
 	runTool(t, "etcdctl", "auth", "enable", "--command-timeout=1m", "--endpoints="+members[0].Client)
-	status := statusThrough(t, members[0], "--user=root:root")
-	require.Contains(t, status.blocks("token-refused m2").Evidence, "invalid auth token")
-	write(odd, key)
-	status.settles()
-	require.NoError(t, os.Rename(odd, odd+".moved"))
-	status.finds(2, "token-keys-unusable m2")
-	require.NoError(t, os.Rename(odd+".moved", odd))
-	status.settles()
+	status := statusVia(t, members[0], "--user=root:root")
+	require.Contains(t, status.requireBlocking("token-refused m2").Evidence, "invalid auth token")
+	write(wrongKey, key)
+	status.requireSettled()
+	require.NoError(t, os.Rename(wrongKey, wrongKey+".moved"))
+	status.awaitFindings(2, "token-keys-unusable m2")
+	require.NoError(t, os.Rename(wrongKey+".moved", wrongKey))
+	status.requireSettled()
 }
 
 func TestStatusReportsUnreachableGivenEndpoint(t *testing.T) {
@@ -298,5 +298,5 @@ func TestStatusReportsUnreachableGivenEndpoint(t *testing.T) {
 	members := StartCluster(t, threeEtched).Members
 	members[2].Stop(t)
 	members[2].Launch(t, "--listen-client-urls=http://"+FreePort(t))
-	statusThrough(t, members[0], "--endpoints="+members[2].Client).finds(2, "client-port-unreachable m2")
+	statusVia(t, members[0], "--endpoints="+members[2].Client).awaitFindings(2, "client-port-unreachable m2")
 }

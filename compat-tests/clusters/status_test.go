@@ -35,7 +35,7 @@ type statusCommand struct {
 	flags []string
 }
 
-func statusThrough(t *testing.T, s *Server, flags ...string) statusCommand {
+func statusVia(t *testing.T, s *Server, flags ...string) statusCommand {
 	return statusCommand{t, append(flags, "--endpoints="+s.Client)}
 }
 
@@ -49,31 +49,32 @@ func (c statusCommand) run(flags ...string) (report statusReport) {
 	return report
 }
 
-func (c statusCommand) await(what string, holds func(statusReport) bool) (report statusReport) {
+func (c statusCommand) await(description string, condition func(statusReport) bool) (report statusReport) {
 	c.t.Helper()
-	began := time.Now()
-	WithinSlowly(c.t, 2*time.Minute, what, func() bool {
+	start := time.Now()
+	WithinSlowly(c.t, 2*time.Minute, description, func() bool {
 		// On a busy machine, each attempt gives the members more time.
-		report = c.run(fmt.Sprint("--command-timeout=", (time.Since(began) / 2).Round(time.Second)))
-		return holds(report)
+		report = c.run(fmt.Sprint("--command-timeout=", (time.Since(start) / 2).Round(time.Second)))
+		return condition(report)
 	})
 	return report
 }
 
-// finds waits for a report with this exit code and these findings, each as "ID" or "ID MEMBER". It returns the last one.
-func (c statusCommand) finds(code int, wanted ...string) (found statusFinding) {
+// awaitFindings waits for a report with this exit code and these findings, each as "ID" or "ID MEMBER".
+// It returns the last one.
+func (c statusCommand) awaitFindings(code int, want ...string) (finding statusFinding) {
 	c.t.Helper()
-	c.await(fmt.Sprint(code, wanted), func(report statusReport) bool {
-		for _, text := range wanted {
-			at := slices.IndexFunc(report.Findings, func(f statusFinding) bool { return text == f.ID || text == f.ID+" "+f.Member })
-			if at < 0 {
+	c.await(fmt.Sprint(code, want), func(report statusReport) bool {
+		for _, text := range want {
+			i := slices.IndexFunc(report.Findings, func(f statusFinding) bool { return text == f.ID || text == f.ID+" "+f.Member })
+			if i < 0 {
 				return false
 			}
-			found = report.Findings[at]
+			finding = report.Findings[i]
 		}
 		return report.code == code
 	})
-	return found
+	return finding
 }
 
 // isFault is false for what may be true of any cluster on a busy or full machine.
@@ -89,12 +90,12 @@ func (c statusCommand) healthy() statusReport {
 	})
 }
 
-// follow runs the command of a finding, in a shell that is set up for this server.
-func (f statusFinding) follow(t *testing.T, at *Server) {
+// runCommand runs the command of a finding, in a shell that is set up for this server.
+func (f statusFinding) runCommand(t *testing.T, server *Server) {
 	t.Helper()
 	WithinSlowly(t, time.Minute, f.Command, func() bool {
 		command := exec.CommandContext(t.Context(), "sh", "-c", strings.ReplaceAll(f.Command, "etcdctl", `"$0"`), Binary("etcdctl"))
-		command.Env = append(os.Environ(), "ETCDCTL_ENDPOINTS="+at.Client)
+		command.Env = append(os.Environ(), "ETCDCTL_ENDPOINTS="+server.Client)
 		return command.Run() == nil
 	})
 }
@@ -113,13 +114,13 @@ func forStatusKinds(t *testing.T, kinds []Kind, body func(*testing.T, Kind)) {
 func TestStatusFindsDeadAndFrozenMembersViaOneEndpoint(t *testing.T) {
 	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
 		members := StartCluster(t, []Kind{kind, kind, kind}).Members
-		status := statusThrough(t, members[0])
+		status := statusVia(t, members[0])
 		require.Equal(t, 1, *status.healthy().CanLose)
 		members[2].Kill()
-		require.Contains(t, status.finds(2, "member-down m2").Advice, "member remove")
+		require.Contains(t, status.awaitFindings(2, "member-down m2").Advice, "member remove")
 		require.NotZero(t, status.run("--wait=1s").code)
 		signal(t, members[1], syscall.SIGSTOP)
-		require.NotContains(t, status.finds(3, "no-quorum", "member-hangs m1", "member-down m2").Advice, "member remove")
+		require.NotContains(t, status.awaitFindings(3, "no-quorum", "member-hangs m1", "member-down m2").Advice, "member remove")
 		signal(t, members[1], syscall.SIGCONT)
 		members[2].Launch(t)
 		settled := status.run("--wait", "--command-timeout=20s")
@@ -130,16 +131,16 @@ func TestStatusFindsDeadAndFrozenMembersViaOneEndpoint(t *testing.T) {
 
 func TestStatusReportsPartitionedMemberAndHungDisk(t *testing.T) {
 	t.Parallel()
-	members, cutOff := separable(t, threeEtched...)
-	status, reconnect := statusThrough(t, members[2]), cutOff()
-	status.finds(2, "member-cut-off m2")
+	members, cutOff := startPartitionable(t, threeEtched...)
+	status, reconnect := statusVia(t, members[2]), cutOff()
+	status.awaitFindings(2, "member-cut-off m2")
 	reconnect()
 	status.healthy()
 	lead(t, members, members[0])
 	resume := sync.OnceFunc(hang(t, members[1], "log"))
 	defer resume()
 	put(t, client(t, members[0]), "k", "v")
-	status.finds(2, "disk-hangs m1")
+	status.awaitFindings(2, "disk-hangs m1")
 	resume()
 	status.healthy()
 }
@@ -148,7 +149,7 @@ func TestStatusReportsPartitionedMemberAndHungDisk(t *testing.T) {
 func TestStatusIsReadOnlyAndItsAdviceFixesFullStore(t *testing.T) {
 	forStatusKinds(t, []Kind{Etched, Etcd, "etcd-3.5", "etcd-3.6"}, func(t *testing.T, kind Kind) {
 		s := Start(t, kind, "--quota-backend-bytes=4000000")
-		status, c, value := statusThrough(t, s), client(t, s), make([]byte, 100_000)
+		status, c, value := statusVia(t, s), client(t, s), make([]byte, 100_000)
 		status.healthy()
 		put(t, c, "k", "v")
 		before := committedIndex(t, s)
@@ -159,7 +160,7 @@ func TestStatusIsReadOnlyAndItsAdviceFixesFullStore(t *testing.T) {
 			_, err := c.Put(soon(t), "k", string(value))
 			return err != nil && strings.Contains(err.Error(), "space exceeded")
 		})
-		status.finds(3, "no-compaction", "alarm-nospace").follow(t, s)
+		status.awaitFindings(3, "no-compaction", "alarm-nospace").runCommand(t, s)
 		status.healthy()
 		put(t, c, "k", "v")
 	})
@@ -170,53 +171,53 @@ func TestStatusReportsLearnerEvenVotersAndSeparateClusters(t *testing.T) {
 	NeedsEtched(t)
 	cluster := StartCluster(t, []Kind{Etched})
 	first, second := cluster.Members[0], cluster.Prepare(t, Etched)
-	status := statusThrough(t, first)
-	addByHand(t, first, second, true)
-	status.finds(2, "member-not-started")
+	status := statusVia(t, first)
+	addManually(t, first, second, true)
+	status.awaitFindings(2, "member-not-started")
 	cluster.Join(t, second)
-	status.finds(2, "learner m1").follow(t, first)
-	status.finds(2, "even-voters")
+	status.awaitFindings(2, "learner m1").runCommand(t, first)
+	status.awaitFindings(2, "even-voters")
 	require.Zero(t, status.run("--wait", "--command-timeout=20s").code)
-	statusThrough(t, Start(t, Etched), "--endpoints="+Start(t, Etched).Client).finds(2, "separate-clusters")
+	statusVia(t, Start(t, Etched), "--endpoints="+Start(t, Etched).Client).awaitFindings(2, "separate-clusters")
 }
 
 func TestStatusFailsOnBadPasswordAndDetectsLostQuorumWithoutLogin(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, "--bcrypt-cost=4").Members
-	gone := id(t, members[1])
+	removedID := id(t, members[1])
 	for _, line := range []string{"user add root:root", "user add plain:secret", "auth enable"} {
 		runTool(t, "etcdctl", append(strings.Fields(line), "--command-timeout=1m", "--endpoints="+members[0].Client)...)
 	}
-	status := statusThrough(t, members[0], "--user=plain:secret")
+	status := statusVia(t, members[0], "--user=plain:secret")
 	status.healthy()
-	statusThrough(t, members[0], "--user=plain:wrong").await("the reason", func(report statusReport) bool {
+	statusVia(t, members[0], "--user=plain:wrong").await("the reason", func(report statusReport) bool {
 		require.NotZero(t, report.code)
 		return strings.Contains(report.output, "check --user and --password")
 	})
 	killAll(members[1:]...)
-	status.finds(3, "no-quorum", fmt.Sprintf("member-down %x", gone))
+	status.awaitFindings(3, "no-quorum", fmt.Sprintf("member-down %x", removedID))
 	members[0].Kill()
-	status.finds(5, "no-answer")
+	status.awaitFindings(5, "no-answer")
 }
 
 func TestStatusReportsMemberWithWrongOrExpiringCertificate(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	right, wrong := NewAuthority(t), NewAuthority(t)
+	trustedCA, untrustedCA := NewAuthority(t), NewAuthority(t)
 	serving := func(ca *Authority, days int) []string {
 		pair := ca.SignChanged(t, func(c *x509.Certificate) { c.NotAfter = time.Now().AddDate(0, 0, days) })
 		return []string{"--cert-file=" + pair.CertFile, "--key-file=" + pair.KeyFile,
 			"--listen-client-urls=https://<client>", "--advertise-client-urls=https://<client>"}
 	}
-	members := StartCluster(t, threeEtched, append(serving(right, 365), peerCertificate(t, right)...)...).Members
-	status := statusThrough(t, members[0], "--cacert="+right.File)
+	members := StartCluster(t, threeEtched, append(serving(trustedCA, 365), peerCertificate(t, trustedCA)...)...).Members
+	status := statusVia(t, members[0], "--cacert="+trustedCA.File)
 	members[2].Kill()
-	members[2].Launch(t, serving(wrong, 365)...)
-	require.Contains(t, status.finds(2, "client-certificate m2").Evidence, "certificate")
+	members[2].Launch(t, serving(untrustedCA, 365)...)
+	require.Contains(t, status.awaitFindings(2, "client-certificate m2").Evidence, "certificate")
 	members[2].Kill()
-	members[2].Launch(t, append(serving(right, 5), peerCertificate(t, wrong)...)...)
-	status.finds(2, "peer-certificate m2", "renewal-missing m2", "certificate-expires m2")
+	members[2].Launch(t, append(serving(trustedCA, 5), peerCertificate(t, untrustedCA)...)...)
+	status.awaitFindings(2, "peer-certificate m2", "renewal-missing m2", "certificate-expires m2")
 }
 
 func TestStatusWarnsOfShortLivedPeerCertOnlyNearExpiry(t *testing.T) {
@@ -228,17 +229,17 @@ func TestStatusWarnsOfShortLivedPeerCertOnlyNearExpiry(t *testing.T) {
 			c.NotBefore = time.Now().Add(-age)
 			c.NotAfter = c.NotBefore.Add(24 * time.Hour)
 		})
-		return statusThrough(t, Start(t, Etched, "--peer-cert-file="+pair.CertFile, "--peer-key-file="+pair.KeyFile))
+		return statusVia(t, Start(t, Etched, "--peer-cert-file="+pair.CertFile, "--peer-key-file="+pair.KeyFile))
 	}
 	require.Contains(t, fmt.Sprint(start(time.Hour).healthy().Notes), "certificate-expires")
-	start(23*time.Hour).finds(2, "certificate-expires")
+	start(23*time.Hour).awaitFindings(2, "certificate-expires")
 }
 
 func TestStatusAndLogAdviceForStaleDataDirsDependsOnQuorum(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched).Members
-	first, status := members[0], statusThrough(t, members[0])
+	first, status := members[0], statusVia(t, members[0])
 	var putBack []func()
 	for _, s := range members[1:] {
 		s.Stop(t)
@@ -247,20 +248,20 @@ func TestStatusAndLogAdviceForStaleDataDirsDependsOnQuorum(t *testing.T) {
 	}
 	setKey(t, first, "newest")
 	for _, s := range members[1:] {
-		awaitKnown(t, s, first)
+		awaitProgressKnown(t, s, first)
 	}
 	putBack[0]()
 	members[1].Launch(t)
-	waiting := status.finds(2, "member-waiting m1")
+	waiting := status.awaitFindings(2, "member-waiting m1")
 	require.Contains(t, waiting.Evidence, "older_copy")
 	require.Contains(t, waiting.Command, "member remove")
-	staysOut(t, members[1], waiting.Command[strings.Index(waiting.Command, "etcdctl member"):])
+	requireStandby(t, members[1], waiting.Command[strings.Index(waiting.Command, "etcdctl member"):])
 
 	putBack[1]()
 	members[2].Launch(t)
-	require.NotContains(t, status.finds(3, "no-quorum", "member-waiting m1", "member-waiting m2").Command, "member remove")
-	staysOut(t, members[2], "no quorum", "etchedutl recover")
-	require.NotContains(t, fmt.Sprint(members[2].Lines(standby)), "member remove")
+	require.NotContains(t, status.awaitFindings(3, "no-quorum", "member-waiting m1", "member-waiting m2").Command, "member remove")
+	requireStandby(t, members[2], "no quorum", "etchedutl recover")
+	require.NotContains(t, fmt.Sprint(members[2].Lines(standbyLine)), "member remove")
 
 	killAll(members...)
 	recovered := filepath.Join(t.TempDir(), "data")
@@ -268,6 +269,6 @@ func TestStatusAndLogAdviceForStaleDataDirsDependsOnQuorum(t *testing.T) {
 		"--name=m0", "--initial-cluster=m0="+first.PeerURL(), "--initial-advertise-peer-urls="+first.PeerURL(), "--initial-cluster-token=new")
 	first.DataDir = recovered
 	first.Launch(t)
-	allServe(t, "newest", first)
+	requireAllServe(t, "newest", first)
 	status.healthy()
 }

@@ -18,74 +18,74 @@ import (
 
 const transferLine = `"call":"StoreTransfer"`
 
-func cutStore(t *testing.T, s *Server) {
+func truncateStore(t *testing.T, s *Server) {
 	t.Helper()
 	s.Kill()
 	require.NoError(t, os.Truncate(storeOf(s), 5000))
 }
 
-// refusesStore asks for the store with the ids and a certificate of a member, but from the test's process.
-func (u setup) refusesStore(t *testing.T, s *Server, cluster, member uint64) {
+// requireStoreRefused asks for the store with the ids and a certificate of a member, but from the test's process.
+func (u setup) requireStoreRefused(t *testing.T, s *Server, cluster, member uint64) {
 	t.Helper()
 	before := strings.Count(s.Log(), transferLine)
 	transport := &http.Transport{TLSClientConfig: u.authority.Trusting(t, u.authority.Sign(t, "member")), DisableKeepAlives: true}
 	for _, ticket := range []string{"", `,"ticket":[0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0]`} {
 		body := fmt.Sprintf(`{"cluster_id":%d,"member_id":%d%s}`, cluster, member, ticket)
-		answer, err := (&http.Client{Transport: transport, Timeout: time.Minute}).Post(s.PeerURL()+"/etched/store", "", strings.NewReader(body))
+		response, err := (&http.Client{Transport: transport, Timeout: time.Minute}).Post(s.PeerURL()+"/etched/store", "", strings.NewReader(body))
 		require.NoError(t, err)
-		answer.Body.Close()
-		require.Equal(t, http.StatusConflict, answer.StatusCode, body)
+		response.Body.Close()
+		require.Equal(t, http.StatusConflict, response.StatusCode, body)
 	}
 	Eventually(t, "the refusal in the audit log", func() bool { return strings.Count(s.Log(), transferLine) > before })
 }
 
 func idsOf(t *testing.T, s *Server) (cluster, member uint64) {
 	t.Helper()
-	answer, err := as(t, s, "root").Get(soon(t), "key")
+	response, err := as(t, s, "root").Get(soon(t), "key")
 	require.NoError(t, err)
-	return answer.Header.ClusterId, answer.Header.MemberId
+	return response.Header.ClusterId, response.Header.MemberId
 }
 
 func TestSingleServerRejectsStoreTransfer(t *testing.T) {
-	inSetups(t, []setup{{}, {secure: true}}, func(t *testing.T, u setup) {
+	forEachSetup(t, []setup{{}, {secure: true}}, func(t *testing.T, u setup) {
 		s := u.start(t, 1, "--audit-log-outputs=stderr").Members[0]
 		cluster, member := idsOf(t, s)
-		u.refusesStore(t, s, cluster, member)
+		u.requireStoreRefused(t, s, cluster, member)
 	})
 }
 
 func TestStoreTransferRequiresMemberPeerURLAndIsAudited(t *testing.T) {
-	inSetups(t, joiningAnywhere, func(t *testing.T, u setup) {
+	forEachSetup(t, allJoinSetups, func(t *testing.T, u setup) {
 		members := u.start(t, 2, "--audit-log-outputs=stderr").Members
 		donor, other := members[0], members[1]
 		cluster, member := idsOf(t, other)
-		cutStore(t, other)
+		truncateStore(t, other)
 		other.Launch(t)
 		awaitVoter(t, other, "store", 1)
 		Eventually(t, "the transfer in the audit log", func() bool { return strings.Contains(donor.Log(), transferLine) })
 
 		// The member runs, is down, and waits for help.
-		u.refusesStore(t, donor, cluster, member)
+		u.requireStoreRefused(t, donor, cluster, member)
 		loseData(t, other)
-		u.refusesStore(t, donor, cluster, member)
+		u.requireStoreRefused(t, donor, cluster, member)
 		other.Launch(t)
-		staysOut(t, other)
-		u.refusesStore(t, donor, cluster, member)
+		requireStandby(t, other)
+		u.requireStoreRefused(t, donor, cluster, member)
 	})
 }
 
 func TestOneHealthyStoreRepairsTwoCorruptStores(t *testing.T) {
-	inSetups(t, []setup{{}, {secure: true, distant: true}}, func(t *testing.T, u setup) {
+	forEachSetup(t, []setup{{}, {secure: true, distant: true}}, func(t *testing.T, u setup) {
 		members := u.start(t, 3).Members
-		sound, damaged := members[0], members[1:]
+		healthy, damaged := members[0], members[1:]
 		// The sound member lacks the last write, which the logs of the others have.
-		sound.Stop(t)
+		healthy.Stop(t)
 		setKey(t, damaged[0], "later")
 		for _, s := range damaged {
-			cutStore(t, s)
+			truncateStore(t, s)
 		}
 		launchAll(t, members...)
-		allServe(t, "later", members...)
+		requireAllServe(t, "later", members...)
 	})
 }
 
@@ -94,19 +94,19 @@ func TestMembersRecoverFromTransientReadFault(t *testing.T) {
 	NeedsEtched(t)
 	members := setup{}.start(t, 2).Members
 	setKey(t, members[0], "b-value-to-find")
-	allServe(t, "b-value-to-find", members...)
+	requireAllServe(t, "b-value-to-find", members...)
 	for _, s := range members {
 		s.Stop(t)
-		flip(t, storeOf(s), "b-value-to-find")
+		flipBitsAt(t, storeOf(s), "b-value-to-find")
 	}
 	launchAll(t, members...)
 	for _, s := range members {
-		awaitLine(t, s, standby)
+		awaitLine(t, s, standbyLine)
 	}
 	for _, s := range members {
-		flip(t, storeOf(s), "c-value-to-find")
+		flipBitsAt(t, storeOf(s), "c-value-to-find")
 	}
-	allServe(t, "b-value-to-find", members...)
+	requireAllServe(t, "b-value-to-find", members...)
 }
 
 func TestDamageMarkerIsRecheckedAtStartup(t *testing.T) {
@@ -119,7 +119,7 @@ func TestDamageMarkerIsRecheckedAtStartup(t *testing.T) {
 		require.NoError(t, os.WriteFile(filepath.Join(s.DataDir, "member", "damage"), []byte(marker), 0o600))
 	}
 	launchAll(t, members...)
-	allServe(t, "first", members...)
+	requireAllServe(t, "first", members...)
 	for _, s := range members {
 		require.Empty(t, setAside(t, s))
 	}
@@ -136,7 +136,7 @@ func TestRollingUpgradeFromAnEarlierReleaseKeepsRepairsWorking(t *testing.T) {
 				t.Parallel()
 				members := StartCluster(t, kinds, append(flags, autoJoin)...).Members
 				victim, w := members[0], startWriters(t, members[1:], "during")
-				cutStore(t, victim)
+				truncateStore(t, victim)
 				victim.Launch(t)
 				awaitVoter(t, victim, "store", 1)
 				loseData(t, victim)

@@ -51,18 +51,18 @@ func TestIncomingHandshakesRunOnTheirOwnThreads(t *testing.T) {
 	t.Parallel()
 	c := startMutualCluster(t, Etched)
 	s := c.Members[0]
-	strangers := refusedStrangers(t)
-	serving := func() time.Duration { return threadTime(t, s, "peers") + threadTime(t, s, "network") }
+	callers := refusedCallers(t)
+	servingTime := func() time.Duration { return threadTime(t, s, "peers") + threadTime(t, s, "network") }
 	for _, address := range []string{s.Client, c.metrics[s], s.Peer} {
-		servingBefore := serving()
+		servingBefore := servingTime()
 		workersBefore := threadTime(t, s, "handshakes")
 		Eventually(t, "the workers have used half a second", func() bool {
-			for _, caller := range strangers {
+			for _, caller := range callers {
 				caller.callOnce(t.Context(), address, func() {})
 			}
 			return threadTime(t, s, "handshakes")-workersBefore >= 500*time.Millisecond
 		})
-		require.Less(t, serving()-servingBefore, 250*time.Millisecond)
+		require.Less(t, servingTime()-servingBefore, 250*time.Millisecond)
 	}
 	Eventually(t, "the limit is logged", func() bool {
 		return strings.Contains(s.Log(), "the chain has 9001 certificates, and the limit is 128")
@@ -71,7 +71,7 @@ func TestIncomingHandshakesRunOnTheirOwnThreads(t *testing.T) {
 
 //test:timed
 func TestRefusedAndSilentTLSClientsDoNotDisturbCluster(t *testing.T) {
-	for _, caller := range append(refusedStrangers(t), silentStrangers(t)...) {
+	for _, caller := range append(refusedCallers(t), silentCallers(t)...) {
 		for _, port := range []string{"peer", "client", "metrics", "proxy"} {
 			for _, kind := range comparedKinds() {
 				t.Run(caller.name+"/"+port+"/"+string(kind), func(t *testing.T) { floodLeader(t, kind, port, caller) })
@@ -80,7 +80,7 @@ func TestRefusedAndSilentTLSClientsDoNotDisturbCluster(t *testing.T) {
 	}
 }
 
-func floodLeader(t *testing.T, kind Kind, port string, caller stranger) {
+func floodLeader(t *testing.T, kind Kind, port string, caller untrustedCaller) {
 	c := startMutualCluster(t, kind, kind, kind)
 	status := func(s *Server) *pb.StatusResponse {
 		response, err := pb.NewMaintenanceClient(s.Dial(t)).Status(soon(t), &pb.StatusRequest{})
@@ -102,13 +102,13 @@ func floodLeader(t *testing.T, kind Kind, port string, caller stranger) {
 	follower.Kill()
 
 	caller.flood(t, address)
-	began := time.Now()
+	start := time.Now()
 	connection, err := connectAndRequest(address, c.secured.Authority.Trusting(t, c.secured.Own))
 	require.NoError(t, err, "a new client")
 	connection.Close()
-	connected := time.Since(began)
+	connected := time.Since(start)
 	follower.Restart(t)
-	rejoined := time.Since(began) - connected
+	rejoined := time.Since(start) - connected
 	p99 := finish()
 	t.Logf("p99 %.1f ms, new connection %d ms, follower back in %d ms", p99.Seconds()*1000, connected.Milliseconds(), rejoined.Milliseconds())
 	require.Equal(t, before.RaftTerm, status(follower).RaftTerm)
@@ -127,15 +127,15 @@ func writeUnderLease(t *testing.T, s *Server) (finish func() time.Duration) {
 	renewals, err := pb.NewLeaseClient(connection).LeaseKeepAlive(ctx)
 	require.NoError(t, err)
 	var latencies []time.Duration
-	var mayEnd atomic.Bool
+	var canStop atomic.Bool
 	var writer sync.WaitGroup
 	writer.Go(func() {
 		ticks := time.Tick(10 * time.Millisecond)
-		for end := time.Now().Add(2 * ttl * time.Second); err == nil && (!mayEnd.Load() || time.Now().Before(end)); <-ticks {
+		for end := time.Now().Add(2 * ttl * time.Second); err == nil && (!canStop.Load() || time.Now().Before(end)); <-ticks {
 			_ = renewals.Send(&pb.LeaseKeepAliveRequest{ID: lease.ID})
-			began := time.Now()
+			start := time.Now()
 			_, err = pb.NewKVClient(connection).Put(ctx, &pb.PutRequest{Key: []byte("key"), Lease: lease.ID})
-			latencies = append(latencies, time.Since(began))
+			latencies = append(latencies, time.Since(start))
 		}
 	})
 	go func() {
@@ -143,7 +143,7 @@ func writeUnderLease(t *testing.T, s *Server) (finish func() time.Duration) {
 		}
 	}()
 	return func() time.Duration {
-		mayEnd.Store(true)
+		canStop.Store(true)
 		writer.Wait()
 		require.NoError(t, err, "a write with the lease")
 		slices.Sort(latencies)
@@ -155,10 +155,10 @@ func TestCostOfRefusedHandshakes(t *testing.T) {
 	Needs(t, "$ETCHED_TLS_BENCH")
 	for _, kind := range comparedKinds() {
 		s := startMutualCluster(t, kind).Members[0]
-		for _, caller := range refusedStrangers(t) {
+		for _, caller := range refusedCallers(t) {
 			before := threadTime(t, s, "")
 			var calls time.Duration
-			for began := time.Now(); time.Since(began) < 2*time.Second; calls++ {
+			for start := time.Now(); time.Since(start) < 2*time.Second; calls++ {
 				caller.callOnce(t.Context(), s.Peer, func() {})
 			}
 			t.Logf("%s, %s: %v of CPU", caller.name, kind, (threadTime(t, s, "")-before)/calls)
@@ -180,10 +180,10 @@ func TestCostOfSimultaneousReconnects(t *testing.T) {
 			// etched rereads files on each handshake while they are too new for their timestamps to be reliable.
 			<-time.After(3 * time.Second)
 			before := threadTime(t, s, "")
-			began := time.Now()
-			var all sync.WaitGroup
+			start := time.Now()
+			var wg sync.WaitGroup
 			for range clients {
-				all.Go(func() {
+				wg.Go(func() {
 					for range 5 {
 						if connection, err := connectAndRequest(s.Client, config); err == nil {
 							t.Cleanup(func() { connection.Close() })
@@ -193,8 +193,8 @@ func TestCostOfSimultaneousReconnects(t *testing.T) {
 					t.Error("a client cannot connect")
 				})
 			}
-			all.Wait()
-			elapsed[kind] = append(elapsed[kind], time.Since(began).Round(time.Millisecond))
+			wg.Wait()
+			elapsed[kind] = append(elapsed[kind], time.Since(start).Round(time.Millisecond))
 			cpu[kind] = append(cpu[kind], (threadTime(t, s, "")-before)/clients)
 		})
 	}

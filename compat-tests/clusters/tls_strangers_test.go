@@ -29,8 +29,8 @@ import (
 // floodLimit ends a flood that its test fails to stop.
 const floodLimit = 2 * time.Minute
 
-// stranger is one kind of caller. `call` returns when the server has closed the connection.
-type stranger struct {
+// untrustedCaller is one kind of caller. `call` returns when the server has closed the connection.
+type untrustedCaller struct {
 	name    string
 	callers int
 	call    func(net.Conn)
@@ -63,38 +63,38 @@ func foreignChain(t *testing.T, curve elliptic.Curve, length int) tls.Certificat
 }
 
 func clientHello(t *testing.T) []byte {
-	near, far := net.Pipe()
-	defer far.Close()
-	go presenting(tls.Certificate{})(near)
+	clientEnd, serverEnd := net.Pipe()
+	defer serverEnd.Close()
+	go presenting(tls.Certificate{})(clientEnd)
 	hello := make([]byte, 16<<10)
-	length, err := far.Read(hello)
+	length, err := serverEnd.Read(hello)
 	require.NoError(t, err)
 	return hello[:length]
 }
 
-func refusedStrangers(t *testing.T) []stranger {
+func refusedCallers(t *testing.T) []untrustedCaller {
 	oversized := foreignChain(t, elliptic.P256(), 1)
 	for n := range 9000 {
 		oversized.Certificate = append(oversized.Certificate, []byte{byte(n >> 8), byte(n)})
 	}
-	return []stranger{
+	return []untrustedCaller{
 		{"foreign certificate", 32, presenting(foreignChain(t, elliptic.P256(), 1))},
 		{"oversized list", 32, presenting(oversized)},
 		{"long chain", 32, presenting(foreignChain(t, elliptic.P521(), 100))},
 	}
 }
 
-func silentStrangers(t *testing.T) []stranger {
+func silentCallers(t *testing.T) []untrustedCaller {
 	sending := func(message []byte) func(net.Conn) {
 		return func(connection net.Conn) {
 			_, _ = connection.Write(message)
 			_, _ = io.Copy(io.Discard, connection)
 		}
 	}
-	return []stranger{{"silent", 2000, sending(nil)}, {"silent after hello", 2000, sending(clientHello(t))}}
+	return []untrustedCaller{{"silent", 2000, sending(nil)}, {"silent after hello", 2000, sending(clientHello(t))}}
 }
 
-func (s stranger) callOnce(ctx context.Context, address string, connected func()) {
+func (s untrustedCaller) callOnce(ctx context.Context, address string, connected func()) {
 	connection, err := new(net.Dialer).DialContext(ctx, "tcp", address)
 	connected()
 	if err != nil {
@@ -108,15 +108,15 @@ func (s stranger) callOnce(ctx context.Context, address string, connected func()
 }
 
 // flood returns when all callers have connected. They call again and again until the test ends.
-func (s stranger) flood(t *testing.T, address string) {
+func (s untrustedCaller) flood(t *testing.T, address string) {
 	ctx, cancel := context.WithTimeout(t.Context(), floodLimit)
-	var connected, ended sync.WaitGroup
-	t.Cleanup(ended.Wait)
+	var connected, finished sync.WaitGroup
+	t.Cleanup(finished.Wait)
 	t.Cleanup(cancel)
 	connected.Add(s.callers)
 	for range s.callers {
 		done := sync.OnceFunc(connected.Done)
-		ended.Go(func() {
+		finished.Go(func() {
 			defer done()
 			for calls := 0; calls < 100_000 && ctx.Err() == nil; calls++ {
 				s.callOnce(ctx, address, done)

@@ -44,9 +44,9 @@ func TestFirstRestartedMemberWaitsInsteadOfReturningNoLeader(t *testing.T) {
 
 	// The plain stubs stand for clients in other languages.
 	stub := dialServices(t, first)
-	patient, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	longCtx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
-	ctx := clientv3.WithRequireLeader(patient)
+	ctx := clientv3.WithRequireLeader(longCtx)
 	ready := grpc.WaitForReady(true)
 	renew := func(ctx context.Context) error {
 		stream, err := stub.LeaseKeepAlive(ctx, ready)
@@ -59,7 +59,7 @@ func TestFirstRestartedMemberWaitsInsteadOfReturningNoLeader(t *testing.T) {
 			return firstResponse(stream, err, &pb.WatchRequest{RequestUnion: create})
 		},
 		"renewal":                         func() error { return renew(ctx) },
-		"renewal that requires no leader": func() error { return renew(patient) },
+		"renewal that requires no leader": func() error { return renew(longCtx) },
 		"put": func() error {
 			_, err := stub.Put(ctx, &pb.PutRequest{Key: []byte("k")}, ready)
 			return err
@@ -106,7 +106,7 @@ func atOtherHost(t *testing.T, address string) string {
 func TestUnjoinedMemberProbesOtherMembersByGRPC(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	// Each function returns the flags of the member `s`. The last of `all` is the one that cannot join.
+	// Each function returns the flags of the member `s`. The last of `members` is the one that cannot join.
 	httpPort := func(t *testing.T, s *Server, _ []*Server) []string {
 		return []string{"--listen-client-http-urls=" + strings.Replace(s.URL(), s.Client, FreePort(t), 1)}
 	}
@@ -119,12 +119,12 @@ func TestUnjoinedMemberProbesOtherMembersByGRPC(t *testing.T) {
 	}
 	// The URL leads to a healthy member, and nobody listens on its port at the peer hosts.
 	balancerURL := atOtherHost(t, FreePort(t))
-	balancer := func(_ *testing.T, s *Server, all []*Server) []string {
-		return sharedURL(balancerURL, s, all[0])
+	balancer := func(_ *testing.T, s *Server, members []*Server) []string {
+		return sharedURL(balancerURL, s, members[0])
 	}
 	// The URL leads to the asking member itself, and a healthy member has the same port at its peer host.
-	localhost := func(t *testing.T, s *Server, all []*Server) []string {
-		return sharedURL(atOtherHost(t, all[0].Client), s, all[2])
+	localhost := func(t *testing.T, s *Server, members []*Server) []string {
+		return sharedURL(atOtherHost(t, members[0].Client), s, members[2])
 	}
 	for name, setup := range map[string]struct {
 		others          Kind
@@ -144,14 +144,14 @@ func TestUnjoinedMemberProbesOtherMembersByGRPC(t *testing.T) {
 			members, relays := cluster.Members, cluster.Relay(t)
 			initial := cluster.Initial()
 			authority := NewAuthority(t)
-			own := authority.Sign(t, "member")
+			cert := authority.Sign(t, "member")
 			for _, s := range members {
 				flags := []string{"--initial-cluster=" + initial}
 				if setup.hasTLS {
-					s.Secured = &ClientTLS{Authority: authority, Own: own}
+					s.Secured = &ClientTLS{Authority: authority, Own: cert}
 					flags = append(flags, "--listen-client-urls="+s.URL(), "--advertise-client-urls="+s.URL(), "--client-cert-auth",
-						"--cert-file="+own.CertFile, "--key-file="+own.KeyFile, "--trusted-ca-file="+authority.File,
-						"--peer-cert-file="+own.CertFile, "--peer-key-file="+own.KeyFile, "--peer-trusted-ca-file="+authority.File)
+						"--cert-file="+cert.CertFile, "--key-file="+cert.KeyFile, "--trusted-ca-file="+authority.File,
+						"--peer-cert-file="+cert.CertFile, "--peer-key-file="+cert.KeyFile, "--peer-trusted-ca-file="+authority.File)
 				}
 				s.Launch(t, append(flags, setup.flags(t, s, members)...)...)
 			}

@@ -90,15 +90,15 @@ func TestMultiEndpointClientsAvoidUnjoinedMember(t *testing.T) {
 			lost.Launch(t)
 			awaitLine(t, lost, hiddenLine)
 
-			all := clientOfAll(t, members)
+			allEndpoints := clientOfAll(t, members)
 			balanced := balancedClient(t, members)
 			held := heldConnection(t, lost)
 			for range 6 {
 				for _, isSerializable := range []bool{true, false} {
-					response := succeeds(t, soon(t), balanced.Range, &pb.RangeRequest{Key: []byte("k"), Serializable: isSerializable})
+					response := mustCall(t, soon(t), balanced.Range, &pb.RangeRequest{Key: []byte("k"), Serializable: isSerializable})
 					require.Equal(t, "new", string(response.Kvs[0].Value))
 				}
-				list, err := all.GetStream(soon(t), "k")
+				list, err := allEndpoints.GetStream(soon(t), "k")
 				require.NoError(t, err)
 				_, err = clientv3.GetStreamToGetResponse(list)
 				require.NoError(t, err)
@@ -117,27 +117,27 @@ func TestMultiEndpointClientsAvoidUnjoinedMember(t *testing.T) {
 func TestMemberWithWrongPeerCertHoldsGRPCButServesHTTP2(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	peers := NewAuthority(t)
-	clients := NewAuthority(t)
-	peer := peers.Sign(t, "peer")
-	own := clients.Sign(t, "member")
+	peerCA := NewAuthority(t)
+	clientCA := NewAuthority(t)
+	peer := peerCA.Sign(t, "peer")
+	cert := clientCA.Sign(t, "member")
 	cluster := PrepareCluster(t, threeEtched, "--peer-cert-file="+peer.CertFile, "--peer-key-file="+peer.KeyFile,
-		"--peer-trusted-ca-file="+peers.File, "--cert-file="+own.CertFile, "--key-file="+own.KeyFile, "--trusted-ca-file="+clients.File,
+		"--peer-trusted-ca-file="+peerCA.File, "--cert-file="+cert.CertFile, "--key-file="+cert.KeyFile, "--trusted-ca-file="+clientCA.File,
 		"--listen-client-urls=https://<client>", "--advertise-client-urls=https://<client>")
 	for _, s := range cluster.Members {
-		s.Secured = &ClientTLS{Authority: clients, Own: own}
+		s.Secured = &ClientTLS{Authority: clientCA, Own: cert}
 	}
 	cluster.Begin(t)
 	lost := cluster.Members[2]
 	for _, s := range cluster.Members {
-		succeeds(t, soon(t), pb.NewKVClient(s.Dial(t)).Range, &pb.RangeRequest{Key: []byte("k")})
+		mustCall(t, soon(t), pb.NewKVClient(s.Dial(t)).Range, &pb.RangeRequest{Key: []byte("k")})
 	}
 	lost.Stop(t)
 	wrong := NewAuthority(t).Sign(t, "peer")
 	lost.Launch(t, "--peer-cert-file="+wrong.CertFile, "--peer-key-file="+wrong.KeyFile)
 
 	// curl and Prometheus send their request without waiting for the handshake.
-	transport := &http.Transport{TLSClientConfig: clients.Trusting(t, own), ForceAttemptHTTP2: true}
+	transport := &http.Transport{TLSClientConfig: clientCA.Trusting(t, cert), ForceAttemptHTTP2: true}
 	defer transport.CloseIdleConnections()
 	awaitLine(t, lost, hiddenLine)
 	response, err := (&http.Client{Transport: transport, Timeout: Deadline}).Get(lost.URL() + "/metrics")
@@ -153,8 +153,8 @@ func TestMemberWithWrongPeerCertHoldsGRPCButServesHTTP2(t *testing.T) {
 func TestMembersServeLocalReadsWhenAllPeerCertsExpired(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	peers := NewAuthority(t)
-	members := StartCluster(t, threeEtched, peerCertificate(t, peers)...).Members
+	peerCA := NewAuthority(t)
+	members := StartCluster(t, threeEtched, peerCertificate(t, peerCA)...).Members
 	put(t, client(t, members[0]), "k", "old")
 	for _, s := range members {
 		get(t, client(t, s), "k", "old")
@@ -162,7 +162,7 @@ func TestMembersServeLocalReadsWhenAllPeerCertsExpired(t *testing.T) {
 	for _, s := range members {
 		s.Stop(t)
 	}
-	expired := peers.SignChanged(t, func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) })
+	expired := peerCA.SignChanged(t, func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) })
 	for _, s := range members {
 		s.Launch(t, "--peer-cert-file="+expired.CertFile, "--peer-key-file="+expired.KeyFile)
 	}
@@ -200,11 +200,11 @@ func TestUnjoinedMemberServesOnlyWhileOthersAreDown(t *testing.T) {
 	_, err = snapshot.Recv()
 	require.NoError(t, err)
 
-	all := clientOfAll(t, members)
+	allEndpoints := clientOfAll(t, members)
 	balanced := balancedClient(t, members)
 	written := make(chan error, 2)
 	go func() {
-		_, err := all.Put(t.Context(), "counted", "")
+		_, err := allEndpoints.Put(t.Context(), "counted", "")
 		written <- err
 	}()
 	go func() {
@@ -217,7 +217,7 @@ func TestUnjoinedMemberServesOnlyWhileOthersAreDown(t *testing.T) {
 	Within(t, 2*time.Minute, "both responses", func() bool { return len(written) == 2 })
 	require.NoError(t, <-written)
 	require.NoError(t, <-written)
-	counted, err := all.Get(soon(t), "counted")
+	counted, err := allEndpoints.Get(soon(t), "counted")
 	require.NoError(t, err)
 	require.EqualValues(t, 2, counted.Kvs[0].Version)
 
@@ -237,7 +237,7 @@ func TestAuthenticatedKeepAliveIsRedirectedByUnjoinedMember(t *testing.T) {
 	healthy, lost := cutOffWithUsers(t)
 	lost.Stop(t)
 	lost.Launch(t, "--feature-gates=HideUnjoinedMember=false")
-	c := rootAt(t, healthy.Client)
+	c := rootClient(t, healthy.Client)
 	lease, err := c.Grant(soon(t), 600)
 	require.NoError(t, err)
 	c.SetEndpoints(healthy.Client, lost.Client)
@@ -264,5 +264,5 @@ func TestUnjoinedMemberServesWhenHidingIsDisabled(t *testing.T) {
 	put(t, client(t, members[0]), "k", "new")
 	lost.Launch(t, "--feature-gates=HideUnjoinedMember=false,RedirectClients=true")
 	readLocally(t, lost.Dial(t), "old")
-	writesPass(t, clientOfAll(t, members), lost)
+	requireRedirectedWrites(t, clientOfAll(t, members), lost)
 }

@@ -18,10 +18,10 @@ func TestUnreadableFileAtStartupIsRepaired(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	library := filepath.Join(t.TempDir(), "unreadable.so")
-	said, err := exec.Command("cc", "-shared", "-fPIC", "-o", library, "testdata/unreadable.c").CombinedOutput()
-	require.NoError(t, err, "%s", said)
+	output, err := exec.Command("cc", "-shared", "-fPIC", "-o", library, "testdata/unreadable.c").CombinedOutput()
+	require.NoError(t, err, "%s", output)
 	victim := setup{joins: true}.start(t, 3).Members[0]
-	for _, one := range []struct {
+	for _, tc := range []struct {
 		file, kind    string
 		from, repairs int
 	}{
@@ -30,11 +30,11 @@ func TestUnreadableFileAtStartupIsRepaired(t *testing.T) {
 		{lastSegment(t, victim), "member", 0, 1},
 	} {
 		victim.Stop(t)
-		var about syscall.Stat_t
-		require.NoError(t, syscall.Stat(one.file, &about))
-		victim.SetEnv("LD_PRELOAD="+library, fmt.Sprint("UNREADABLE_INODE=", about.Ino), fmt.Sprint("UNREADABLE_FROM=", one.from))
+		var stat syscall.Stat_t
+		require.NoError(t, syscall.Stat(tc.file, &stat))
+		victim.SetEnv("LD_PRELOAD="+library, fmt.Sprint("UNREADABLE_INODE=", stat.Ino), fmt.Sprint("UNREADABLE_FROM=", tc.from))
 		victim.Launch(t)
-		awaitVoter(t, victim, one.kind, one.repairs)
-		allServe(t, "first", victim)
+		awaitVoter(t, victim, tc.kind, tc.repairs)
+		requireAllServe(t, "first", victim)
 	}
 }

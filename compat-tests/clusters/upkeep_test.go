@@ -42,9 +42,9 @@ func TestManualAlarmSurvivesRestartAndAutoDisarm(t *testing.T) {
 	members[2].Stop(t)
 	members[2].Restart(t)
 	Within(t, time.Minute, "the end of an alarm", func() bool { return len(alarms(t, members[0])) < 2 })
-	left := alarms(t, members[0])
-	require.Len(t, left, 1)
-	require.Equal(t, raised.MemberID, left[0].MemberID)
+	remaining := alarms(t, members[0])
+	require.Len(t, remaining, 1)
+	require.Equal(t, raised.MemberID, remaining[0].MemberID)
 }
 
 func TestMemberCatchesUpOnManyWritesWithoutSnapshot(t *testing.T) {

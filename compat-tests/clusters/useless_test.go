@@ -21,11 +21,11 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-const givesUp = "handing leadership to another member"
+const handoverLine = "handing leadership to another member"
 
 func handovers(members []*Server) (count int) {
 	for _, s := range members {
-		count += strings.Count(s.Log(), givesUp)
+		count += strings.Count(s.Log(), handoverLine)
 	}
 	return count
 }
@@ -43,18 +43,18 @@ func behindRelays(t *testing.T, kinds []Kind, roundTrip time.Duration, flags ...
 // loseLargePackets narrows all links of the victims, and sends a large value to the first one.
 func loseLargePackets(t *testing.T, relays map[*Server]*PeerRelay, victims ...*Server) {
 	t.Helper()
-	all, narrow := []uint64{0}, []uint64{}
+	allIDs, victimIDs := []uint64{0}, []uint64{}
 	for s := range relays {
-		all = append(all, id(t, s))
+		allIDs = append(allIDs, id(t, s))
 	}
 	for _, s := range victims {
-		narrow = append(narrow, id(t, s))
+		victimIDs = append(victimIDs, id(t, s))
 	}
 	for s, relay := range relays {
 		if slices.Contains(victims, s) {
-			relay.Narrow(4000, all...)
+			relay.Narrow(4000, allIDs...)
 		} else {
-			relay.Narrow(4000, narrow...)
+			relay.Narrow(4000, victimIDs...)
 		}
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
@@ -64,10 +64,10 @@ func loseLargePackets(t *testing.T, relays map[*Server]*PeerRelay, victims ...*S
 
 // starve lets the victims run for 20 ms in every 400, until the test is over.
 func starve(t *testing.T, _ map[*Server]*PeerRelay, victims ...*Server) {
-	var running sync.WaitGroup
-	t.Cleanup(running.Wait)
+	var wg sync.WaitGroup
+	t.Cleanup(wg.Wait)
 	for _, s := range victims {
-		running.Go(func() {
+		wg.Go(func() {
 			for t.Context().Err() == nil {
 				_ = syscall.Kill(s.Pid(), syscall.SIGSTOP)
 				time.Sleep(380 * time.Millisecond)
@@ -88,39 +88,39 @@ func TestWritesContinueWhenLeaderLinksDropLargePackets(t *testing.T) {
 	w.expectOnce(t, members[1], "narrow")
 }
 
-// putTimes writes for `span`. It returns the median time of the writes in the last quarter.
-func putTimes(c *clientv3.Client, span time.Duration) time.Duration {
-	var times []time.Duration
-	for began := time.Now(); time.Since(began) < span; time.Sleep(30 * time.Millisecond) {
+// medianPutLatency writes for `duration`. It returns the median time of the writes in the last quarter.
+func medianPutLatency(c *clientv3.Client, duration time.Duration) time.Duration {
+	var latencies []time.Duration
+	for start := time.Now(); time.Since(start) < duration; time.Sleep(30 * time.Millisecond) {
 		ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 		sent := time.Now()
 		_, _ = c.Put(ctx, "small", "v")
 		cancel()
-		if time.Since(began) > span*3/4 {
-			times = append(times, time.Since(sent))
+		if time.Since(start) > duration*3/4 {
+			latencies = append(latencies, time.Since(sent))
 		}
 	}
-	slices.Sort(times)
-	return times[len(times)/2].Round(100 * time.Microsecond)
+	slices.Sort(latencies)
+	return latencies[len(latencies)/2].Round(100 * time.Microsecond)
 }
 
 // It measures, so it needs a quiet machine.
 func TestUselessLeaderTransfersOnlyToHealthierMember(t *testing.T) {
 	Needs(t, "$ETCHED_USELESS_LEADERS")
 	NeedsEtched(t)
-	three := []Kind{Etched, Etched, Etched}
-	for fault, begin := range map[string]func(*testing.T, map[*Server]*PeerRelay, ...*Server){"MTU": loseLargePackets, "starved": starve} {
+	kinds := []Kind{Etched, Etched, Etched}
+	for fault, inject := range map[string]func(*testing.T, map[*Server]*PeerRelay, ...*Server){"MTU": loseLargePackets, "starved": starve} {
 		for name, row := range map[string]struct {
 			kinds              []Kind
 			flags              []string
 			victims, handovers int
 		}{
-			"etched":               {three, nil, 1, 1},
+			"etched":               {kinds, nil, 1, 1},
 			"one follower is etcd": {[]Kind{Etched, Etched, Etcd}, nil, 1, 1},
 			"both are etcd":        {[]Kind{Etched, Etcd, Etcd}, nil, 1, 0},
 			"etcd":                 {[]Kind{Etcd, Etcd, Etcd}, nil, 1, 0},
-			"all have the fault":   {three, nil, 3, 0},
-			"the gate is off":      {three, []string{"--feature-gates=ReplaceUselessLeader=false"}, 1, 0},
+			"all have the fault":   {kinds, nil, 3, 0},
+			"the gate is off":      {kinds, []string{"--feature-gates=ReplaceUselessLeader=false"}, 1, 0},
 		} {
 			t.Run(fault+", "+name, func(t *testing.T) {
 				t.Parallel()
@@ -129,14 +129,14 @@ func TestUselessLeaderTransfersOnlyToHealthierMember(t *testing.T) {
 				lease := leased(t, c)
 				_, err := c.KeepAlive(t.Context(), lease)
 				require.NoError(t, err)
-				usual, before, began := putTimes(c, 2*time.Second), term(t, members[2]), time.Now()
-				begin(t, relays, members[:row.victims]...)
-				for handovers(members) == 0 && time.Since(began) < 10*time.Second {
+				baseline, before, start := medianPutLatency(c, 2*time.Second), term(t, members[2]), time.Now()
+				inject(t, relays, members[:row.victims]...)
+				for handovers(members) == 0 && time.Since(start) < 10*time.Second {
 					time.Sleep(100 * time.Millisecond)
 				}
-				waited, after := time.Since(began), putTimes(c, 8*time.Second)
+				waited, after := time.Since(start), medianPutLatency(c, 8*time.Second)
 				terms := term(t, members[2]) - before
-				t.Logf("%d handovers after %.1f s, %d new terms; a put took %v, and takes %v", handovers(members), waited.Seconds(), terms, usual, after)
+				t.Logf("%d handovers after %.1f s, %d new terms; a put took %v, and takes %v", handovers(members), waited.Seconds(), terms, baseline, after)
 				require.Equal(t, row.handovers, handovers(members))
 				if row.handovers > 0 {
 					require.Less(t, waited, 10*time.Second)
@@ -150,28 +150,28 @@ func TestUselessLeaderTransfersOnlyToHealthierMember(t *testing.T) {
 }
 
 // flood lets so many callers repeat a request at each of these clients for 20 s. It returns the number of answers.
-func flood(t *testing.T, at []*clientv3.Client, callers int, request func(key string) clientv3.Op) int64 {
+func flood(t *testing.T, clients []*clientv3.Client, callers int, request func(key string) clientv3.Op) int64 {
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
-	var answers atomic.Int64
-	var running sync.WaitGroup
-	for number := range callers * len(at) {
-		running.Go(func() {
+	var responses atomic.Int64
+	var wg sync.WaitGroup
+	for number := range callers * len(clients) {
+		wg.Go(func() {
 			for ctx.Err() == nil {
-				if _, err := at[number%len(at)].Do(ctx, request(fmt.Sprint("flood/", number))); err == nil {
-					answers.Add(1)
+				if _, err := clients[number%len(clients)].Do(ctx, request(fmt.Sprint("flood/", number))); err == nil {
+					responses.Add(1)
 				}
 			}
 		})
 	}
-	running.Wait()
-	return answers.Load()
+	wg.Wait()
+	return responses.Load()
 }
 
 // ETCHED_FLOODS_FOR=30m starts it.
 func TestFloodsOfDistantMembersCauseNoElection(t *testing.T) {
 	Needs(t, "$ETCHED_FLOODS_FOR")
-	span, err := time.ParseDuration(os.Getenv("ETCHED_FLOODS_FOR"))
+	duration, err := time.ParseDuration(os.Getenv("ETCHED_FLOODS_FOR"))
 	require.NoError(t, err)
 	large := make([]byte, 256<<10)
 	_, _ = rand.Read(large)
@@ -181,19 +181,19 @@ func TestFloodsOfDistantMembersCauseNoElection(t *testing.T) {
 			t.Parallel()
 			members, _ := behindRelays(t, []Kind{Etched, Etched, Etched}, 150*time.Millisecond, "--auto-compaction-retention=10s",
 				fmt.Sprint("--heartbeat-interval=", heartbeat), fmt.Sprint("--election-timeout=", 10*heartbeat))
-			all, before := clients(t, members), term(t, members[0])
+			memberClients, before := clients(t, members), term(t, members[0])
 			var small, big, reads int64
-			for began, turn := time.Now(), 0; time.Since(began) < span; turn++ {
-				at := [][]*clientv3.Client{all[:1], all[1:], all}[turn%3]
-				small += flood(t, at, 500, func(key string) clientv3.Op { return clientv3.OpPut(key, "v") })
-				big += flood(t, at, 8, func(key string) clientv3.Op { return clientv3.OpPut(key, string(large)) })
-				reads += flood(t, at, 8, func(string) clientv3.Op { return clientv3.OpGet("flood/", clientv3.WithPrefix()) })
+			for start, turn := time.Now(), 0; time.Since(start) < duration; turn++ {
+				targets := [][]*clientv3.Client{memberClients[:1], memberClients[1:], memberClients}[turn%3]
+				small += flood(t, targets, 500, func(key string) clientv3.Op { return clientv3.OpPut(key, "v") })
+				big += flood(t, targets, 8, func(key string) clientv3.Op { return clientv3.OpPut(key, string(large)) })
+				reads += flood(t, targets, 8, func(string) clientv3.Op { return clientv3.OpGet("flood/", clientv3.WithPrefix()) })
 			}
 			changes := term(t, members[0]) - before
 			t.Logf("%d small puts, %d large puts, %d lists; %d new terms, %d handovers", small, big, reads, changes, handovers(members))
 			for _, s := range members {
 				for line := range strings.Lines(s.Log()) {
-					if strings.Contains(line, givesUp) {
+					if strings.Contains(line, handoverLine) {
 						t.Log(line)
 					}
 				}

@@ -35,13 +35,13 @@ func newVolume(t *testing.T, bytes int) string {
 	dir := t.TempDir()
 	script := fmt.Sprintf(`mount -t tmpfs -o size=%d none "$0"; echo; exec cat`, bytes)
 	holder := exec.Command("unshare", "--map-root-user", "--mount", "sh", "-ec", script, dir)
-	in, err := holder.StdinPipe()
+	stdin, err := holder.StdinPipe()
 	require.NoError(t, err)
-	out, err := holder.StdoutPipe()
+	stdout, err := holder.StdoutPipe()
 	require.NoError(t, err)
 	require.NoError(t, holder.Start())
-	t.Cleanup(func() { require.NoError(t, errors.Join(in.Close(), holder.Wait())) })
-	_, err = out.Read(make([]byte, 1))
+	t.Cleanup(func() { require.NoError(t, errors.Join(stdin.Close(), holder.Wait())) })
+	_, err = stdout.Read(make([]byte, 1))
 	require.NoError(t, err)
 	return fmt.Sprintf("/proc/%d/root%s", holder.Process.Pid, dir)
 }
@@ -74,7 +74,7 @@ func onVolumes(t *testing.T, kinds []Kind, bytes int, seed uint64) *tenant {
 	return newTenant(t, cluster.Members, seed)
 }
 
-func (u *tenant) noise(length int) []byte {
+func (u *tenant) randomBytes(length int) []byte {
 	bytes := make([]byte, length)
 	_, _ = u.source.Read(bytes)
 	return bytes
@@ -82,14 +82,14 @@ func (u *tenant) noise(length int) []byte {
 
 // write puts about so many bytes. The keys begin with the letters of groups in turn. It returns the first error.
 func (u *tenant) write(groups string, keyBytes, valueBytes, total int, options ...clientv3.OpOption) error {
-	for each := keyBytes + valueBytes; total > 0; {
+	for entryBytes := keyBytes + valueBytes; total > 0; {
 		var puts []clientv3.Op
 		sums := map[string]uint32{}
-		for range min(100, 1+400_000/each) {
+		for range min(100, 1+400_000/entryBytes) {
 			u.puts++
-			key, value := fmt.Sprintf("%c/%08d/%s", groups[u.puts%len(groups)], u.puts, u.noise(keyBytes)), u.noise(valueBytes)
+			key, value := fmt.Sprintf("%c/%08d/%s", groups[u.puts%len(groups)], u.puts, u.randomBytes(keyBytes)), u.randomBytes(valueBytes)
 			puts, sums[key] = append(puts, clientv3.OpPut(key, string(value), options...)), crc32.ChecksumIEEE(value)
-			total -= each
+			total -= entryBytes
 		}
 		if _, err := u.client.Txn(soon(u.t)).Then(puts...).Commit(); err != nil {
 			return err
@@ -110,17 +110,17 @@ func (u *tenant) forget(prefix string, err error) {
 func (u *tenant) remove(group string) {
 	limit := int64(1 << 16)
 	Within(u.t, 2*time.Minute, "the removal of group "+group, func() bool {
-		u.alive()
-		found, err := u.client.Get(soon(u.t), group, clientv3.WithPrefix(), clientv3.WithKeysOnly(), clientv3.WithLimit(limit))
+		u.requireAlive()
+		response, err := u.client.Get(soon(u.t), group, clientv3.WithPrefix(), clientv3.WithKeysOnly(), clientv3.WithLimit(limit))
 		if err != nil {
 			return false
 		}
-		_, err = u.client.Compact(soon(u.t), found.Header.Revision, clientv3.WithCompactPhysical())
-		if len(found.Kvs) == 0 {
+		_, err = u.client.Compact(soon(u.t), response.Header.Revision, clientv3.WithCompactPhysical())
+		if len(response.Kvs) == 0 {
 			return err == nil || errors.Is(err, rpctypes.ErrCompacted)
 		}
-		if _, err = u.client.Delete(soon(u.t), group, clientv3.WithRange(string(found.Kvs[len(found.Kvs)-1].Key)+"\x00")); err != nil {
-			limit = max(10, int64(len(found.Kvs))/2)
+		if _, err = u.client.Delete(soon(u.t), group, clientv3.WithRange(string(response.Kvs[len(response.Kvs)-1].Key)+"\x00")); err != nil {
+			limit = max(10, int64(len(response.Kvs))/2)
 		}
 		return false
 	})
@@ -134,7 +134,7 @@ func (u *tenant) removeAll() {
 	u.awaitWrites()
 }
 
-func (u *tenant) alive() {
+func (u *tenant) requireAlive() {
 	for _, member := range u.members {
 		require.True(u.t, member.Alive(), "%s has exited", member.Name())
 	}
@@ -142,25 +142,25 @@ func (u *tenant) alive() {
 
 // check reads all acknowledged writes.
 func (u *tenant) check() {
-	found := map[string]uint32{}
+	checksums := map[string]uint32{}
 	Within(u.t, time.Minute, "a read", func() bool {
-		u.alive()
-		all, err := u.client.Get(soon(u.t), "", clientv3.WithPrefix())
+		u.requireAlive()
+		stored, err := u.client.Get(soon(u.t), "", clientv3.WithPrefix())
 		if err != nil {
 			return false
 		}
-		for _, kv := range all.Kvs {
-			found[string(kv.Key)] = crc32.ChecksumIEEE(kv.Value)
+		for _, kv := range stored.Kvs {
+			checksums[string(kv.Key)] = crc32.ChecksumIEEE(kv.Value)
 		}
 		return true
 	})
 	for key, sum := range u.sums {
-		require.Equal(u.t, sum, found[key], "%.10s", key)
+		require.Equal(u.t, sum, checksums[key], "%.10s", key)
 	}
 }
 
 func (u *tenant) awaitWrites() {
-	Within(u.t, 2*time.Minute, "a write", func() bool { u.alive(); return u.write("a", 0, 100, 1) == nil })
+	Within(u.t, 2*time.Minute, "a write", func() bool { u.requireAlive(); return u.write("a", 0, 100, 1) == nil })
 }
 
 func awaitCatchUp(t *testing.T, s *Server) {
@@ -168,29 +168,29 @@ func awaitCatchUp(t *testing.T, s *Server) {
 	Within(t, 2*time.Minute, "a read at "+s.Name(), func() bool { _, err := reader.Get(soon(t), "a"); return err == nil })
 }
 
-// killAndReturn waits longer than Restart does, because a member is ready only when it has caught up.
-func killAndReturn(t *testing.T, s *Server) {
+// killAndRestart waits longer than Restart does, because a member is ready only when it has caught up.
+func killAndRestart(t *testing.T, s *Server) {
 	s.Kill()
 	s.Launch(t)
 	awaitCatchUp(t, s)
 }
 
 // takeSpace is another program, which leaves so many bytes of the volume of a member.
-func takeSpace(t *testing.T, s *Server, leave int64) (giveBack func()) {
+func takeSpace(t *testing.T, s *Server, freeBytes int64) (release func()) {
 	file, err := os.CreateTemp(filepath.Dir(s.DataDir), "other")
 	require.NoError(t, err)
 	defer file.Close()
 	Eventually(t, "the space", func() bool {
 		var space syscall.Statfs_t
 		require.NoError(t, syscall.Statfs(s.DataDir, &space))
-		bytes := int64(space.Bavail)*space.Bsize - leave
+		bytes := int64(space.Bavail)*space.Bsize - freeBytes
 		return bytes <= 0 || syscall.Fallocate(int(file.Fd()), 0, 0, bytes) == nil
 	})
 	return func() { require.NoError(t, os.Remove(file.Name())) }
 }
 
-// moved is the number of bytes that a server has read and written.
-func moved(t *testing.T, s *Server) (read, written int) {
+// ioBytes is the number of bytes that a server has read and written.
+func ioBytes(t *testing.T, s *Server) (read, written int) {
 	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/io", s.Pid()))
 	require.NoError(t, err)
 	_, err = fmt.Sscanf(string(text), "rchar: %d\nwchar: %d", &read, &written)
@@ -198,14 +198,14 @@ func moved(t *testing.T, s *Server) (read, written int) {
 	return read, written
 }
 
-// awaitRest waits until a server has moved little more than its heartbeats for so long.
-func awaitRest(t *testing.T, s *Server, span time.Duration) {
+// awaitIdle waits until a server has moved little more than its heartbeats for so long.
+func awaitIdle(t *testing.T, s *Server, duration time.Duration) {
 	before, since := 0, time.Now()
 	Within(t, time.Minute, "a server at rest", func() bool {
-		if read, written := moved(t, s); read+written > before+100_000 {
+		if read, written := ioBytes(t, s); read+written > before+100_000 {
 			before, since = read+written, time.Now()
 		}
-		return time.Since(since) > span
+		return time.Since(since) > duration
 	})
 }
 
@@ -217,7 +217,7 @@ func TestFullVolumeWithScatteredFreePagesRecovers(t *testing.T) {
 	u.awaitWrites()
 	require.NoError(t, u.write("c", 0, 20_000, volumeBytes/8))
 	require.ErrorIs(t, u.write("c", 0, 20_000, volumeBytes), rpctypes.ErrNoSpace)
-	awaitRest(t, u.members[0], 3*time.Second)
+	awaitIdle(t, u.members[0], 3*time.Second)
 	u.members[0].Kill()
 	u.members[0].Restart(t)
 	u.check()
@@ -228,7 +228,7 @@ func TestFullVolumeWithScatteredFreePagesRecovers(t *testing.T) {
 func TestServerRecoversAfterAnotherProcessFillsVolume(t *testing.T) {
 	u := onVolumes(t, []Kind{Etched}, 2*volumeBytes, 1)
 	require.NoError(t, u.write("a", 0, 100_000, volumeBytes/2))
-	awaitRest(t, u.members[0], time.Second)
+	awaitIdle(t, u.members[0], time.Second)
 	takeSpace(t, u.members[0], 0)
 	require.ErrorIs(t, u.write("b", 0, 100_000, volumeBytes), rpctypes.ErrNoSpace)
 	u.check()
@@ -259,13 +259,13 @@ func TestServerStartedOnFullDiskClearsAlarmWhenSpaceReturns(t *testing.T) {
 	_, err := pb.NewMaintenanceClient(server.Dial(t)).Alarm(soon(t), request)
 	require.NoError(t, err)
 	server.Stop(t)
-	giveBack := takeSpace(t, server, 0)
+	release := takeSpace(t, server, 0)
 	server.Restart(t)
 	Within(t, time.Minute, "the file own-alarm", func() bool {
 		_, err := os.Stat(filepath.Join(server.DataDir, "member", "own-alarm"))
 		return err == nil
 	})
-	giveBack()
+	release()
 	u.awaitWrites()
 }
 
@@ -275,7 +275,7 @@ func TestWritesRejectedByAlarmAreNotProposed(t *testing.T) {
 	members := StartCluster(t, threeEtched, StableLeader).Members
 	alarm := func(action pb.AlarmRequest_AlarmAction) {
 		request := &pb.AlarmRequest{Action: action, MemberID: id(t, members[0]), Alarm: pb.AlarmType_NOSPACE}
-		untilAccepted(t, func(ctx context.Context) (*pb.AlarmResponse, error) {
+		retryUntilAccepted(t, func(ctx context.Context) (*pb.AlarmResponse, error) {
 			return pb.NewMaintenanceClient(members[0].Dial(t)).Alarm(ctx, request)
 		})
 	}
@@ -298,7 +298,7 @@ func TestWritesRejectedByAlarmAreNotProposed(t *testing.T) {
 }
 
 // withOneFullVolume starts a cluster whose last member has a small volume, which another program then fills.
-func withOneFullVolume(t *testing.T, others Kind, leads bool, flags ...string) (u *tenant, full *Server, giveBack func()) {
+func withOneFullVolume(t *testing.T, others Kind, isLeader bool, flags ...string) (u *tenant, full *Server, release func()) {
 	NeedsEtched(t)
 	Needs(t, "namespaces")
 	t.Parallel()
@@ -307,7 +307,7 @@ func withOneFullVolume(t *testing.T, others Kind, leads bool, flags ...string) (
 	full = members[2]
 	full.DataDir = filepath.Join(newVolume(t, 2*volumeBytes), "data")
 	cluster.Begin(t)
-	lead(t, members, map[bool]*Server{false: members[0], true: full}[leads])
+	lead(t, members, map[bool]*Server{false: members[0], true: full}[isLeader])
 	return newTenant(t, members, 1), full, takeSpace(t, full, 0)
 }
 
@@ -318,14 +318,14 @@ func TestClusterKeepsServingWhenOneDiskIsFull(t *testing.T) {
 	for name, others := range map[string]Kind{"follower": Etched, "leader": Etched, "mixed": Etcd} {
 		t.Run(name, func(t *testing.T) {
 			// A member that does not answer within two of these timeouts does not count.
-			u, full, giveBack := withOneFullVolume(t, others, name == "leader", "--election-timeout=2500")
+			u, full, release := withOneFullVolume(t, others, name == "leader", "--election-timeout=2500")
 			for range 40 {
 				require.NotErrorIs(t, u.write("a", 0, 100_000, 1), rpctypes.ErrNoSpace)
 			}
 			Within(t, time.Minute, "the standby", func() bool { return isOutForSpace(full) })
 			u.awaitWrites()
 			require.Empty(t, alarms(t, u.members[0]))
-			giveBack()
+			release()
 			awaitCatchUp(t, full)
 			u.check()
 			sameHash(t, u.members)
@@ -371,7 +371,7 @@ func TestFullMemberKeepsAlarmOnlyWhileNeededForQuorum(t *testing.T) {
 	Within(t, time.Minute, "the standby", func() bool { return isOutForSpace(full) })
 	u.awaitWrites()
 	other.Kill()
-	Within(t, time.Minute, "the return of the full member", func() bool { return page(full, "/livez") == "ok\n" })
+	Within(t, time.Minute, "the return of the full member", func() bool { return httpBody(full, "/livez") == "ok\n" })
 	awaitCatchUp(t, u.members[0])
 }
 
@@ -393,7 +393,7 @@ func TestMembersOnSmallVolumesSurviveRandomEvents(t *testing.T) {
 			u.removeAll()
 			sameHash(t, u.members)
 			for _, member := range u.members {
-				awaitRest(t, member, time.Second)
+				awaitIdle(t, member, time.Second)
 			}
 		})
 	}
@@ -407,37 +407,37 @@ func (u *tenant) step(random *rand.Rand, event int) {
 	keyBytes, valueBytes := []int{0, 0, 300, 3000}[random.IntN(4)], int(100*math.Pow(10, 4*random.Float64()))
 	total := min(random.IntN(volumeBytes*3/4), 10_000*valueBytes)
 	groups := []string{"a", "ab", "abc", "aaaaaaac"}[random.IntN(4)]
-	leave, order := random.Int64N(2)*random.Int64N(4<<20), random.Perm(4)
+	freeBytes, order := random.Int64N(2)*random.Int64N(4<<20), random.Perm(4)
 	t.Logf("event %d: %d bytes to %s, keys of %d, values of %d", event, total, groups, keyBytes, valueBytes)
-	var failed error
+	var writeErr error
 	switch event {
 	case 0:
-		failed = u.write(groups, keyBytes, valueBytes, total)
+		writeErr = u.write(groups, keyBytes, valueBytes, total)
 	case 1:
 		var lease *clientv3.LeaseGrantResponse
-		if lease, failed = u.client.Grant(soon(t), 3600); failed == nil {
-			failed = u.write("l", keyBytes, valueBytes, total, clientv3.WithLease(lease.ID))
+		if lease, writeErr = u.client.Grant(soon(t), 3600); writeErr == nil {
+			writeErr = u.write("l", keyBytes, valueBytes, total, clientv3.WithLease(lease.ID))
 			_, err := u.client.Revoke(soon(t), lease.ID)
 			u.forget("l", err)
 		}
 	case 2:
-		giveBack := takeSpace(t, member, leave)
-		failed = u.write(groups, keyBytes, valueBytes, total)
+		release := takeSpace(t, member, freeBytes)
+		writeErr = u.write(groups, keyBytes, valueBytes, total)
 		u.check()
-		giveBack()
+		release()
 	case 3:
 		if len(u.members) > 1 {
 			member.Kill()
 		}
-		failed = u.write(groups, keyBytes, valueBytes, total)
-		killAndReturn(t, member)
+		writeErr = u.write(groups, keyBytes, valueBytes, total)
+		killAndRestart(t, member)
 	case 4:
 		// Every second page gets free, and then come values that need several pages in a row.
 		u.removeAll()
 		t.Log(u.write("ab", 0, 3900, volumeBytes))
 		u.remove("a")
 		u.awaitWrites()
-		failed = u.write("c", 0, 20_000+valueBytes/10, volumeBytes)
+		writeErr = u.write("c", 0, 20_000+valueBytes/10, volumeBytes)
 	case 5:
 		// A member misses more data than its volume can hold, and the compactions in between.
 		u.removeAll()
@@ -445,23 +445,23 @@ func (u *tenant) step(random *rand.Rand, event int) {
 			awaitCatchUp(t, member)
 			member.Kill()
 		}
-		all := u.members
-		u.members = all[:max(1, len(all)-1)]
+		members := u.members
+		u.members = members[:max(1, len(members)-1)]
 		for range 3 {
 			u.remove("a")
 			u.awaitWrites()
-			failed = u.write("a", 0, max(valueBytes, 10_000), volumeBytes*3/10)
+			writeErr = u.write("a", 0, max(valueBytes, 10_000), volumeBytes*3/10)
 		}
-		killAndReturn(t, member)
-		u.members = all
+		killAndRestart(t, member)
+		u.members = members
 	}
-	if failed == nil {
+	if writeErr == nil {
 		return
 	}
-	t.Log(failed)
+	t.Log(writeErr)
 	u.check()
 	for _, group := range order {
-		if u.remove("abcl"[group : group+1]); inUse(t, u.members[0]) < volumeBytes/3 {
+		if u.remove("abcl"[group : group+1]); dbSizeInUse(t, u.members[0]) < volumeBytes/3 {
 			break
 		}
 	}

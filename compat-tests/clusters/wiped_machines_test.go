@@ -36,7 +36,7 @@ func TestStartCreatesEmptyClusterOnWipedMachines(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
-		administer(t, Etched, wipeChecks+`
+		runAdminScript(t, Etched, wipeChecks+`
 . @{Bootstrap}
 sh cluster/manage.sh start
 serves 3
@@ -61,7 +61,7 @@ func TestStartCreatesEmptyClusterOnWipedSingleServer(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
-		administer(t, Etched, wipeChecks+`
+		runAdminScript(t, Etched, wipeChecks+`
 etchedutl cluster init n1=10.0.0.1
 . cluster/admin/etcdctl.env
 ssh n1 'echo ETCD_WAL_DIR=/mnt/fast/wal >>/etc/etched.env'
@@ -86,7 +86,7 @@ func TestStartRefusesEmptyClusterIfAnyMachineMayHaveData(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
-		administer(t, Etched, wipeChecks+`
+		runAdminScript(t, Etched, wipeChecks+`
 etchedutl cluster init n1=10.0.0.1 n2=10.0.0.2
 etchedutl cluster init --finish
 ssh n1 true
@@ -124,7 +124,7 @@ func TestInterruptedAddResumesAfterFailedRestore(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
-		administer(t, Etched, wipeChecks+`
+		runAdminScript(t, Etched, wipeChecks+`
 etchedutl cluster init n1=10.0.0.1
 . cluster/admin/etcdctl.env
 sh cluster/manage.sh start

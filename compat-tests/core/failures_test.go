@@ -38,11 +38,11 @@ type writers struct {
 
 func startWriters(t *testing.T, client *clientv3.Client) *writers {
 	ctx, cancel := context.WithCancel(t.Context())
-	var running sync.WaitGroup
-	w := &writers{stop: func() { cancel(); running.Wait() }}
+	var wg sync.WaitGroup
+	w := &writers{stop: func() { cancel(); wg.Wait() }}
 	t.Cleanup(w.stop)
 	for writer := range 4 {
-		running.Go(func() {
+		wg.Go(func() {
 			for n := 0; ctx.Err() == nil; n++ {
 				key := fmt.Sprintf("key/%d/%d", writer, n)
 				if response, err := client.Put(ctx, key, key); err == nil {
@@ -56,9 +56,9 @@ func startWriters(t *testing.T, client *clientv3.Client) *writers {
 }
 
 // await waits until this many further writes have been acknowledged.
-func (w *writers) await(t *testing.T, further int64) {
+func (w *writers) await(t *testing.T, count int64) {
 	t.Helper()
-	target := w.count.Load() + further
+	target := w.count.Load() + count
 	Eventually(t, "acknowledged writes", func() bool { return w.count.Load() >= target })
 }
 

@@ -30,31 +30,31 @@ type laggingBalancer struct {
 	watches, lagging int
 }
 
-func laggingBalancerTo(t *testing.T, to *Case) *laggingBalancer {
+func laggingBalancerTo(t *testing.T, target *Case) *laggingBalancer {
 	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
-	b := &laggingBalancer{url: "http://" + listener.Addr().String(), server: to.Conn}
+	b := &laggingBalancer{url: "http://" + listener.Addr().String(), server: target.Conn}
 	server := grpc.NewServer(grpc.UnknownServiceHandler(b.pass))
 	go func() { _ = server.Serve(listener) }()
 	t.Cleanup(server.Stop)
 	return b
 }
 
-func (b *laggingBalancer) switchTo(to *Case) {
+func (b *laggingBalancer) switchTo(target *Case) {
 	b.Lock()
 	defer b.Unlock()
-	b.server, b.oldSnapshot = to.Conn, nil
+	b.server, b.oldSnapshot = target.Conn, nil
 }
 
 // lagSnapshot makes the next snapshot that of this moment.
-func (b *laggingBalancer) lagSnapshot(from *Case) {
-	from.Helper()
-	stream, err := from.Maintenance.Snapshot(from.T.Context(), &pb.SnapshotRequest{})
-	require.NoError(from, err)
+func (b *laggingBalancer) lagSnapshot(src *Case) {
+	src.Helper()
+	stream, err := src.Maintenance.Snapshot(src.T.Context(), &pb.SnapshotRequest{})
+	require.NoError(src, err)
 	var parts []*pb.SnapshotResponse
 	for part, err := stream.Recv(); !errors.Is(err, io.EOF); part, err = stream.Recv() {
-		require.NoError(from, err)
+		require.NoError(src, err)
 		parts = append(parts, part)
 	}
 	b.Lock()
@@ -69,8 +69,8 @@ func (b *laggingBalancer) lagWatches() {
 	b.lagging = b.watches
 }
 
-func (b *laggingBalancer) pass(_ any, near grpc.ServerStream) error {
-	method, _ := grpc.MethodFromServerStream(near)
+func (b *laggingBalancer) pass(_ any, downstream grpc.ServerStream) error {
+	method, _ := grpc.MethodFromServerStream(downstream)
 	b.Lock()
 	server, number := b.server, b.watches
 	var old []*pb.SnapshotResponse
@@ -81,54 +81,54 @@ func (b *laggingBalancer) pass(_ any, near grpc.ServerStream) error {
 	b.Unlock()
 	if old != nil {
 		for _, part := range old {
-			if err := near.SendMsg(part); err != nil {
+			if err := downstream.SendMsg(part); err != nil {
 				return err
 			}
 		}
 		return nil
 	}
-	headers, _ := metadata.FromIncomingContext(near.Context())
-	far, err := server.NewStream(metadata.NewOutgoingContext(near.Context(), headers),
+	headers, _ := metadata.FromIncomingContext(downstream.Context())
+	upstream, err := server.NewStream(metadata.NewOutgoingContext(downstream.Context(), headers),
 		&grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, method)
 	if err != nil {
 		return err
 	}
 	go func() {
 		// An empty message keeps all fields that it does not know.
-		for request := new(emptypb.Empty); near.RecvMsg(request) == nil && far.SendMsg(request) == nil; {
+		for request := new(emptypb.Empty); downstream.RecvMsg(request) == nil && upstream.SendMsg(request) == nil; {
 			request = new(emptypb.Empty)
 		}
-		_ = far.CloseSend()
+		_ = upstream.CloseSend()
 	}()
-	return b.answer(near, far, strings.HasSuffix(method, "/Watch"), number)
+	return b.forwardResponses(downstream, upstream, strings.HasSuffix(method, "/Watch"), number)
 }
 
-func (b *laggingBalancer) answer(near grpc.ServerStream, far grpc.ClientStream, isWatch bool, number int) error {
+func (b *laggingBalancer) forwardResponses(downstream grpc.ServerStream, upstream grpc.ClientStream, isWatch bool, number int) error {
 	var reached int64
 	for {
-		var answer proto.Message = new(emptypb.Empty)
+		var response proto.Message = new(emptypb.Empty)
 		if isWatch {
-			answer = new(pb.WatchResponse)
+			response = new(pb.WatchResponse)
 		}
-		if err := far.RecvMsg(answer); errors.Is(err, io.EOF) {
+		if err := upstream.RecvMsg(response); errors.Is(err, io.EOF) {
 			return nil
 		} else if err != nil {
 			return err
 		}
-		if watch, ok := answer.(*pb.WatchResponse); ok {
+		if watch, ok := response.(*pb.WatchResponse); ok {
 			b.Lock()
-			lags := number < b.lagging
+			isLagging := number < b.lagging
 			b.Unlock()
 			switch {
-			case lags && len(watch.Events) > 0:
+			case isLagging && len(watch.Events) > 0:
 				continue
-			case lags:
+			case isLagging:
 				watch.Header.Revision = reached
 			case len(watch.Events) > 0:
 				reached = watch.Events[len(watch.Events)-1].Kv.ModRevision
 			}
 		}
-		if err := near.SendMsg(answer); err != nil {
+		if err := downstream.SendMsg(response); err != nil {
 			return err
 		}
 	}
@@ -146,15 +146,15 @@ int clock_gettime(clockid_t id, struct timespec *t) {
 	return result;
 }`
 
-// withClock returns the same place for a writer whose clock `set` moves "forward" or "back" until `correct` is called.
-func (b backups) withClock(t *testing.T) (writer backups, set func(direction string) (correct func())) {
+// withClock returns the same place for a writer whose clock `set` moves "forward" or "back" until `restore` is called.
+func (b backups) withClock(t *testing.T) (writer backups, set func(direction string) (restore func())) {
 	t.Helper()
 	folder := t.TempDir()
 	library := filepath.Join(folder, "clock.so")
 	compile := exec.Command("cc", "-shared", "-fPIC", `-DFOLDER="`+folder+`"`, "-o", library, "-x", "c", "-")
 	compile.Stdin = strings.NewReader(steppedClock)
-	said, err := compile.CombinedOutput()
-	require.NoError(t, err, string(said))
+	output, err := compile.CombinedOutput()
+	require.NoError(t, err, string(output))
 	return backups{place: b.place, env: []string{"LD_PRELOAD=" + library}}, func(direction string) func() {
 		require.NoError(t, os.WriteFile(filepath.Join(folder, direction), nil, 0o600))
 		return func() { require.NoError(t, os.Remove(filepath.Join(folder, direction))) }

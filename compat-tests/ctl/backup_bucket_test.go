@@ -27,7 +27,7 @@ import (
 const bucketPrefix = "a&b/"
 
 // storeFault handles one request in place of the bucket. serve executes the request, and returns its response.
-type storeFault func(out http.ResponseWriter, request *http.Request, serve func() *httptest.ResponseRecorder)
+type storeFault func(w http.ResponseWriter, request *http.Request, serve func() *httptest.ResponseRecorder)
 
 // faultyBucket is a store of S3 without DeleteObjects. It checks signatures, and calls all its objects old.
 type faultyBucket struct {
@@ -44,11 +44,11 @@ type faultyBucket struct {
 }
 
 // newBucket has the objects of a backup in a directory.
-func newBucket(t *testing.T, from backups) *faultyBucket {
+func newBucket(t *testing.T, backup backups) *faultyBucket {
 	t.Helper()
 	bucket := &faultyBucket{objects: map[string][]byte{}}
-	for _, path := range from.objectFiles(t) {
-		name, err := filepath.Rel(from.place, path)
+	for _, path := range backup.objectFiles(t) {
+		name, err := filepath.Rel(backup.place, path)
 		require.NoError(t, err)
 		bucket.objects[bucketPrefix+name], err = os.ReadFile(path)
 		require.NoError(t, err)
@@ -89,7 +89,7 @@ func (b *faultyBucket) operations() []string {
 	return slices.Clone(b.requests)
 }
 
-func (b *faultyBucket) ServeHTTP(out http.ResponseWriter, request *http.Request) {
+func (b *faultyBucket) ServeHTTP(w http.ResponseWriter, request *http.Request) {
 	body, err := io.ReadAll(request.Body)
 	if err != nil {
 		return
@@ -104,54 +104,54 @@ func (b *faultyBucket) ServeHTTP(out http.ResponseWriter, request *http.Request)
 	b.requests = append(b.requests, operation)
 	b.Unlock()
 	if isFaulty {
-		b.fault(out, request, serve)
+		b.fault(w, request, serve)
 		return
 	}
 	response := serve()
-	sendResponse(out, response.Code, response.Body.Len(), response.Body.Bytes())
+	sendResponse(w, response.Code, response.Body.Len(), response.Body.Bytes())
 }
 
-func sendResponse(out http.ResponseWriter, code, length int, body []byte) {
-	out.Header().Set("ETag", `"1"`)
-	out.Header().Set("Last-Modified", time.Now().UTC().Format(http.TimeFormat))
-	out.Header().Set("Content-Length", fmt.Sprint(length))
-	out.WriteHeader(code)
-	_, _ = out.Write(body)
-	_ = http.NewResponseController(out).Flush()
+func sendResponse(w http.ResponseWriter, code, length int, body []byte) {
+	w.Header().Set("ETag", `"1"`)
+	w.Header().Set("Last-Modified", time.Now().UTC().Format(http.TimeFormat))
+	w.Header().Set("Content-Length", fmt.Sprint(length))
+	w.WriteHeader(code)
+	_, _ = w.Write(body)
+	_ = http.NewResponseController(w).Flush()
 }
 
 func (b *faultyBucket) execute(operation string, request *http.Request, body []byte) *httptest.ResponseRecorder {
 	b.Lock()
 	defer b.Unlock()
-	out, key := httptest.NewRecorder(), strings.TrimPrefix(request.URL.Path, "/bucket/")
+	w, key := httptest.NewRecorder(), strings.TrimPrefix(request.URL.Path, "/bucket/")
 	object, exists := b.objects[key]
 	switch {
 	case !hasSignature(request):
-		out.WriteHeader(http.StatusForbidden)
+		w.WriteHeader(http.StatusForbidden)
 	case operation == "LIST":
-		_, _ = out.WriteString("<ListBucketResult>" + b.page(request.URL.Query()) + "</ListBucketResult>")
+		_, _ = w.WriteString("<ListBucketResult>" + b.page(request.URL.Query()) + "</ListBucketResult>")
 	case operation == http.MethodPut:
 		b.objects[key] = body
 	case operation == http.MethodDelete:
 		delete(b.objects, key)
-		out.WriteHeader(http.StatusNoContent)
+		w.WriteHeader(http.StatusNoContent)
 	case operation != http.MethodGet:
-		out.WriteHeader(http.StatusNotImplemented)
+		w.WriteHeader(http.StatusNotImplemented)
 	case exists:
-		_, _ = out.Write(object)
+		_, _ = w.Write(object)
 	default:
-		out.WriteHeader(http.StatusNotFound)
+		w.WriteHeader(http.StatusNotFound)
 	}
-	return out
+	return w
 }
 
 func (b *faultyBucket) page(query url.Values) (page string) {
 	rows, prefix := map[string]string{}, query.Get("prefix")
 	for key, object := range b.objects {
-		rest, fits := strings.CutPrefix(key, prefix)
-		if folder, _, isBelow := strings.Cut(rest, "/"); fits && isBelow && query.Has("delimiter") {
+		rest, hasPrefix := strings.CutPrefix(key, prefix)
+		if folder, _, isNested := strings.Cut(rest, "/"); hasPrefix && isNested && query.Has("delimiter") {
 			rows[prefix+folder+"/"] = "<CommonPrefixes><Prefix>" + html.EscapeString(prefix+folder) + "/</Prefix></CommonPrefixes>"
-		} else if fits {
+		} else if hasPrefix {
 			rows[key] = fmt.Sprintf("<Contents><Key>%s</Key><Size>%d</Size><LastModified>2020-01-01T00:00:00Z</LastModified></Contents>",
 				html.EscapeString(key), len(object))
 		}

@@ -36,12 +36,12 @@ func ageKeyFile(t *testing.T, key string) string {
 	return path
 }
 
-// toolFailsWith runs etchedutl, which must fail with these words.
-func toolFailsWith(t *testing.T, words string, args ...string) {
+// toolFailsWith runs etchedutl, which must fail with this message.
+func toolFailsWith(t *testing.T, message string, args ...string) {
 	t.Helper()
-	_, said, code := execute(t, "etchedutl", args...)
-	if code <= 0 || !strings.Contains(said, words) {
-		t.Errorf("%v ends with %d, and not with %q:\n%s", args, code, words, said)
+	_, output, code := execute(t, "etchedutl", args...)
+	if code <= 0 || !strings.Contains(output, message) {
+		t.Errorf("%v ends with %d, and not with %q:\n%s", args, code, message, output)
 	}
 }
 
@@ -58,18 +58,18 @@ func TestCACertFlagAloneEnablesTLSForAllCommands(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	ca := harness.NewAuthority(t)
-	for _, words := range clientCommands(t) {
+	for _, args := range clientCommands(t) {
 		listener, err := net.Listen("tcp", "127.0.0.1:0")
 		require.NoError(t, err)
 		require.NoError(t, listener.(*net.TCPListener).SetDeadline(time.Now().Add(patience)))
-		follow(t, exec.Command(harness.Binary("etchedutl"), append(words, listener.Addr().String(), "--cacert", ca.File, "--user", "u:secret")...))
+		follow(t, exec.Command(harness.Binary("etchedutl"), append(args, listener.Addr().String(), "--cacert", ca.File, "--user", "u:secret")...))
 		connection, err := listener.Accept()
 		require.NoError(t, err)
 		t.Cleanup(func() { connection.Close(); listener.Close() })
 		first := make([]byte, 1)
 		_, err = connection.Read(first)
 		require.NoError(t, err)
-		require.Equal(t, byte(0x16), first[0], "%v does not begin with a handshake", words)
+		require.Equal(t, byte(0x16), first[0], "%v does not begin with a handshake", args)
 	}
 }
 
@@ -77,24 +77,24 @@ func TestCommandsNameFlagOnTLSOrLoginError(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	ca := harness.NewAuthority(t)
-	own, client := ca.Sign(t, "server", "127.0.0.1"), ca.Sign(t, "client")
+	serverCert, client := ca.Sign(t, "server", "127.0.0.1"), ca.Sign(t, "client")
 	for _, kind := range []harness.Kind{harness.Etcd, harness.Etched} {
 		t.Run(string(kind), func(t *testing.T) {
 			t.Parallel()
-			secure := harness.FreePort(t)
-			from := sourceOf(t, kind, "--listen-client-urls=http://<client>,https://"+secure, "--cert-file", own.CertFile,
-				"--key-file", own.KeyFile, "--trusted-ca-file", ca.File, "--client-cert-auth")
-			enableThreeUsers(from)
-			right := []string{secure, "--cacert", ca.File, "--cert", client.CertFile, "--key", client.KeyFile}
-			for words, flags := range map[string][]string{
-				"--cacert must contain the server's CA": {secure, "--cacert", harness.NewAuthority(t).File},
-				"with --cert and --key":                 {secure, "--cacert", ca.File},
-				"the server uses TLS":                   {secure},
-				"if the server does not use TLS":        {from.Server.Client, "--cacert", ca.File},
-				"check --user and --password":           append(right, "--user", "root:wrong"),
+			tlsAddress := harness.FreePort(t)
+			src := sourceOf(t, kind, "--listen-client-urls=http://<client>,https://"+tlsAddress, "--cert-file", serverCert.CertFile,
+				"--key-file", serverCert.KeyFile, "--trusted-ca-file", ca.File, "--client-cert-auth")
+			enableThreeUsers(src)
+			validFlags := []string{tlsAddress, "--cacert", ca.File, "--cert", client.CertFile, "--key", client.KeyFile}
+			for message, flags := range map[string][]string{
+				"--cacert must contain the server's CA": {tlsAddress, "--cacert", harness.NewAuthority(t).File},
+				"with --cert and --key":                 {tlsAddress, "--cacert", ca.File},
+				"the server uses TLS":                   {tlsAddress},
+				"if the server does not use TLS":        {src.Server.Client, "--cacert", ca.File},
+				"check --user and --password":           append(validFlags, "--user", "root:wrong"),
 			} {
 				for _, command := range clientCommands(t) {
-					toolFailsWith(t, words, append(command, flags...)...)
+					toolFailsWith(t, message, append(command, flags...)...)
 				}
 			}
 		})
@@ -107,29 +107,29 @@ func enableThreeUsers(c *Case) {
 	for _, line := range []string{"user add root:secret", "user grant-role root root", "user add nobody:secret", "user add reader:secret",
 		"role add all", "role grant-permission all read  --from-key", "user grant-role reader all", "auth enable"} {
 		// Two spaces have the empty key between them.
-		words := strings.Split(line, " ")
-		_, said, code := execute(c.T, "etcdctl", append(words, "--endpoints", c.Server.URL())...)
-		require.Zero(c, code, said)
+		args := strings.Split(line, " ")
+		_, output, code := execute(c.T, "etcdctl", append(args, "--endpoints", c.Server.URL())...)
+		require.Zero(c, code, output)
 	}
 }
 
 func TestBackupRequiresRootRole(t *testing.T) {
-	onEach(t, func(t *testing.T, from *Case) {
-		enableThreeUsers(from)
+	onEach(t, func(t *testing.T, src *Case) {
+		enableThreeUsers(src)
 		for _, user := range []string{"", "nobody:secret", "reader:secret"} {
-			toolFailsWith(t, "a user with the role root", "backup", "run", "--to", inFolder(t).place, "--endpoints", from.Server.URL(), "--user", user)
+			toolFailsWith(t, "a user with the role root", "backup", "run", "--to", inFolder(t).place, "--endpoints", src.Server.URL(), "--user", user)
 		}
-		stop(t, inFolder(t).started(t, from.Server.URL(), "--user", "root:secret"))
+		stop(t, inFolder(t).started(t, src.Server.URL(), "--user", "root:secret"))
 	}, olderSources...)
 }
 
 func TestBackupRejectsAmbiguousArguments(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
-	b, work, endpoint := releasedBackup(t), t.TempDir(), harness.FreePort(t)
+	b, workDir, endpoint := releasedBackup(t), t.TempDir(), harness.FreePort(t)
 	restore := []string{"restore", "--from", b.place}
 	run := []string{"run", "--endpoints", endpoint, "--to"}
-	for words, args := range map[string][]string{
+	for message, args := range map[string][]string{
 		"a URL is written as":           append(run, "s3:/bucket/etcd"),
 		"not expanded by the shell":     append(run, "~/etcd"),
 		"a query (?) or fragment":       append(run, "s3://bucket/etcd?region=eu"),
@@ -147,82 +147,82 @@ func TestBackupRejectsAmbiguousArguments(t *testing.T) {
 		`unknown command "statsu"`:      {"statsu"},
 	} {
 		command := b.command(args...)
-		command.Dir = work
-		said, err := command.CombinedOutput()
-		if err == nil || !strings.Contains(string(said), words) || strings.Contains(string(said), secretAgeKey) {
-			t.Errorf("%q: %v, and not %q: %s", args, err, words, said)
+		command.Dir = workDir
+		output, err := command.CombinedOutput()
+		if err == nil || !strings.Contains(string(output), message) || strings.Contains(string(output), secretAgeKey) {
+			t.Errorf("%q: %v, and not %q: %s", args, err, message, output)
 		}
 	}
-	left, err := os.ReadDir(work)
+	entries, err := os.ReadDir(workDir)
 	require.NoError(t, err)
-	require.Empty(t, left)
+	require.Empty(t, entries)
 }
 
 func TestKeyRestoreRespectsClusterLimitsAndSupportsSingleKey(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	for _, kind := range []harness.Kind{harness.Etcd, harness.Etched} {
-		from, b := sourceOf(t, kind, "--max-request-bytes", "20000", "--max-txn-ops", "4"), inFolder(t)
-		running := b.started(t, from.Server.URL())
+		src, b := sourceOf(t, kind, "--max-request-bytes", "20000", "--max-txn-ops", "4"), inFolder(t)
+		running := b.started(t, src.Server.URL())
 		// The id of a request has a varying length.
 		large := strings.Repeat("x", 19970)
-		from.Put("/large", large)
-		_, err := from.KV.Put(t.Context(), &pb.PutRequest{Key: []byte("/large"), IgnoreValue: true, Lease: from.Grant(1<<62, 600)})
+		src.Put("/large", large)
+		_, err := src.KV.Put(t.Context(), &pb.PutRequest{Key: []byte("/large"), IgnoreValue: true, Lease: src.Grant(1<<62, 600)})
 		require.NoError(t, err)
 		for number := range 11 {
-			from.Put(fmt.Sprint("/small", number), "1")
+			src.Put(fmt.Sprint("/small", number), "1")
 		}
-		restore := []string{"--revision", strconv.FormatInt(b.reaches(t, from), 10), "--endpoints", from.Server.URL(), "--apply"}
+		restore := []string{"--revision", strconv.FormatInt(b.reaches(t, src), 10), "--endpoints", src.Server.URL(), "--apply"}
 		stop(t, running)
-		_, err = from.KV.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("/"), RangeEnd: []byte("0")})
+		_, err = src.KV.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("/"), RangeEnd: []byte("0")})
 		require.NoError(t, err)
 		require.Contains(t, b.must(t, "restore", append(restore, "--only-key", "/small1")...), "restored 1 key")
-		require.Empty(t, storedValue(from, "/small10"))
+		require.Empty(t, storedValue(src, "/small10"))
 		require.Contains(t, b.must(t, "restore", append(restore, "--prefix", "/")...), "restored 11 keys")
-		require.Equal(t, large, storedValue(from, "/large"))
+		require.Equal(t, large, storedValue(src, "/large"))
 		require.Contains(t, b.must(t, "restore", append(restore, "--prefix", "/")...), "nothing to restore")
 	}
 }
 
 func TestPrefixRestoreSkipsLockKeys(t *testing.T) {
-	onEach(t, func(t *testing.T, from *Case) {
+	onEach(t, func(t *testing.T, src *Case) {
 		put := func(key, value string, lease int64) int64 {
-			answer, err := from.KV.Put(t.Context(), &pb.PutRequest{Key: []byte(key), Value: []byte(value), Lease: lease})
+			response, err := src.KV.Put(t.Context(), &pb.PutRequest{Key: []byte(key), Value: []byte(value), Lease: lease})
 			require.NoError(t, err)
-			return answer.Header.Revision
+			return response.Header.Revision
 		}
-		b, former, present := inFolder(t), from.Grant(0xa1, 600), from.Grant(0xb2, 600)
+		b, oldLease, newLease := inFolder(t), src.Grant(0xa1, 600), src.Grant(0xb2, 600)
 		for _, key := range []string{"/job/a1", "/locks/released", "/locks/taken", "/services/web"} {
-			put(key, "old", former)
+			put(key, "old", oldLease)
 		}
-		restore := []string{"--revision", fmt.Sprint(put("/locks/setting", "old", 0)), "--endpoints", from.Server.URL(), "--apply"}
-		stop(t, b.started(t, from.Server.URL()))
-		_, err := from.KV.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("/"), RangeEnd: []byte("0")})
+		restore := []string{"--revision", fmt.Sprint(put("/locks/setting", "old", 0)), "--endpoints", src.Server.URL(), "--apply"}
+		stop(t, b.started(t, src.Server.URL()))
+		_, err := src.KV.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("/"), RangeEnd: []byte("0")})
 		require.NoError(t, err)
-		put("/job/b2", "new", present)
-		put("/locks/taken", "new", present)
-		said := b.must(t, "restore", append(restore, "--prefix", "/")...)
+		put("/job/b2", "new", newLease)
+		put("/locks/taken", "new", newLease)
+		output := b.must(t, "restore", append(restore, "--prefix", "/")...)
 		for key, value := range map[string]string{"/job/a1": "", "/job/b2": "new", "/locks/released": "", "/locks/taken": "new",
 			"/services/web": "old", "/locks/setting": "old"} {
-			require.Equal(t, value, storedValue(from, key), key)
-			require.Equal(t, value != "old", strings.Contains(said, "skip "+key), said)
+			require.Equal(t, value, storedValue(src, key), key)
+			require.Equal(t, value != "old", strings.Contains(output, "skip "+key), output)
 		}
 		require.Contains(t, b.must(t, "restore", append(restore, "--prefix", "/")...), "only the skipped keys differ")
 		b.must(t, "restore", append(restore, "--only-key", "/locks/released")...)
-		require.Equal(t, "old", storedValue(from, "/locks/released"))
+		require.Equal(t, "old", storedValue(src, "/locks/released"))
 	})
 }
 
 func TestConsoleRestoresLargestValueFromEncryptedBackup(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
-	from, b := sourceOf(t, harness.Etched, "--max-request-bytes", "20000"), inFolder(t)
+	src, b := sourceOf(t, harness.Etched, "--max-request-bytes", "20000"), inFolder(t)
 	large := strings.Repeat("x", 19970)
-	revision := from.Put("/large", large).Header.Revision
-	stop(t, b.started(t, from.Server.URL(), "--recipient", publicAgeKey))
-	from.Delete("/large")
-	compactPhysically(from, from.Put("other", "1").Header.Revision)
-	flags := []string{"console", "--write", "--endpoints", from.Server.URL(), "--backup", b.place}
+	revision := src.Put("/large", large).Header.Revision
+	stop(t, b.started(t, src.Server.URL(), "--recipient", publicAgeKey))
+	src.Delete("/large")
+	compactPhysically(src, src.Put("other", "1").Header.Revision)
+	flags := []string{"console", "--write", "--endpoints", src.Server.URL(), "--backup", b.place}
 	toolFailsWith(t, "--identity", flags...)
 	console := follow(t, exec.Command(harness.Binary("etchedutl"), append(flags, "--identity", ageKeyFile(t, secretAgeKey))...))
 	var address []string
@@ -231,32 +231,32 @@ func TestConsoleRestoresLargestValueFromEncryptedBackup(t *testing.T) {
 		return address != nil
 	})
 	var session struct{ Token string }
-	post := func(path string, asked map[string]any) int {
-		body, err := json.Marshal(asked)
+	post := func(path string, payload map[string]any) int {
+		body, err := json.Marshal(payload)
 		require.NoError(t, err)
 		request, err := http.NewRequestWithContext(t.Context(), http.MethodPost, address[1]+path, bytes.NewReader(body))
 		require.NoError(t, err)
 		request.Header = http.Header{"Content-Type": {"application/json"}, "Authorization": {"Bearer " + session.Token}}
-		answer, err := http.DefaultClient.Do(request)
+		response, err := http.DefaultClient.Do(request)
 		require.NoError(t, err)
-		defer answer.Body.Close()
-		require.NoError(t, json.NewDecoder(answer.Body).Decode(&session))
-		return answer.StatusCode
+		defer response.Body.Close()
+		require.NoError(t, json.NewDecoder(response.Body).Decode(&session))
+		return response.StatusCode
 	}
 	post("/api/session", map[string]any{"secret": address[2]})
 	change := map[string]any{"key": []byte("/large"), "seen": 0, "to": map[string]any{"revision": revision}}
 	require.Equal(t, http.StatusOK, post("/api/change", change))
-	require.Equal(t, large, storedValue(from, "/large"))
+	require.Equal(t, large, storedValue(src, "/large"))
 	require.Equal(t, http.StatusConflict, post("/api/change", change))
 }
 
 func TestBackupEncryptsToPublicKeysAndIsCheckedWithoutIdentity(t *testing.T) {
-	onEach(t, func(t *testing.T, from *Case) {
+	onEach(t, func(t *testing.T, src *Case) {
 		b, identity := inFolder(t), ageKeyFile(t, secretAgeKey)
-		from.Put("secret-name", "in the base")
-		running := b.started(t, from.Server.URL(), "--recipients-file", ageKeyFile(t, publicAgeKey))
-		from.Put("secret-name", "in a piece")
-		last := b.reaches(t, from)
+		src.Put("secret-name", "in the base")
+		running := b.started(t, src.Server.URL(), "--recipients-file", ageKeyFile(t, publicAgeKey))
+		src.Put("secret-name", "in a piece")
+		last := b.reaches(t, src)
 		stop(t, running)
 		for path := range files(b.place) {
 			content, err := os.ReadFile(path)
@@ -269,16 +269,16 @@ func TestBackupEncryptsToPublicKeysAndIsCheckedWithoutIdentity(t *testing.T) {
 			require.NotContains(t, string(content), "secret-name", path)
 		}
 		data := filepath.Join(t.TempDir(), "data")
-		for _, words := range [][]string{{"restore", "--data-dir", data}, {"verify"}, {"verify", "--all"}, {"diff", "2"}, {"history", "secret-name"}} {
-			b.refuses(t, "use --identity to specify the file with its secret key", words[0], words[1:]...)
-			b.refuses(t, "no key in --identity can decrypt", words[0], append(words[1:], "--identity", ageKeyFile(t, otherAgeKey))...)
+		for _, args := range [][]string{{"restore", "--data-dir", data}, {"verify"}, {"verify", "--all"}, {"diff", "2"}, {"history", "secret-name"}} {
+			b.refuses(t, "use --identity to specify the file with its secret key", args[0], args[1:]...)
+			b.refuses(t, "no key in --identity can decrypt", args[0], append(args[1:], "--identity", ageKeyFile(t, otherAgeKey))...)
 		}
-		toolFailsWith(t, "is encrypted: add --recipient", "backup", "run", "--to", b.place, "--endpoints", from.Server.URL())
+		toolFailsWith(t, "is encrypted: add --recipient", "backup", "run", "--to", b.place, "--endpoints", src.Server.URL())
 		b.must(t, "prune")
 		require.Contains(t, b.must(t, "history", "secret-name", "--identity", identity), "+in a piece")
 		b.must(t, "restore", "--identity", identity, "--data-dir", data,
 			"--initial-cluster", "default="+harness.AdvertisedPeer, "--initial-advertise-peer-urls", harness.AdvertisedPeer)
-		require.Equal(t, hashAt(t, from, last), hashAt(t, caseOn(t, harness.Start(t, harness.Etched, "--data-dir", data)), last))
+		require.Equal(t, hashAt(t, src, last), hashAt(t, caseOn(t, harness.Start(t, harness.Etched, "--data-dir", data)), last))
 		t.Run("by the tool age", func(t *testing.T) {
 			if _, err := exec.LookPath("age"); err != nil {
 				t.Skip("[needs age]")
@@ -298,11 +298,11 @@ func TestBackupEncryptsToPublicKeysAndIsCheckedWithoutIdentity(t *testing.T) {
 }
 
 func TestBackupExportsSnapshotThatEtcdutlRestores(t *testing.T) {
-	onEach(t, func(t *testing.T, from *Case) {
+	onEach(t, func(t *testing.T, src *Case) {
 		b, folder := inFolder(t), t.TempDir()
-		running := b.started(t, from.Server.URL(), "--piece-interval", "1h")
-		revision := from.Put("a", "1").Header.Revision
-		from.Put("a", "2")
+		running := b.started(t, src.Server.URL(), "--piece-interval", "1h")
+		revision := src.Put("a", "1").Header.Revision
+		src.Put("a", "2")
 		// A new base has the revisions, although no piece is due.
 		running.signal(syscall.SIGUSR1)
 		running.saysInTheEnd("stored a base at revision 3", 1)
@@ -313,27 +313,27 @@ func TestBackupExportsSnapshotThatEtcdutlRestores(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, os.FileMode(0o600), info.Mode())
 		require.Len(t, files(folder), 1)
-		_, said, code := execute(t, "etcdutl", "snapshot", "restore", file, "--data-dir", data,
+		_, output, code := execute(t, "etcdutl", "snapshot", "restore", file, "--data-dir", data,
 			"--initial-cluster", "default="+harness.AdvertisedPeer, "--initial-advertise-peer-urls", harness.AdvertisedPeer)
-		require.Zero(t, code, said)
+		require.Zero(t, code, output)
 		restored := caseOn(t, harness.Start(t, harness.Etcd, "--data-dir", data))
-		require.Equal(t, hashAt(t, from, revision), hashAt(t, restored, 0))
+		require.Equal(t, hashAt(t, src, revision), hashAt(t, restored, 0))
 	})
 }
 
 func TestBackupFlushesAtIntervalAndOnClusterLoss(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
-	from, hourly, usual := sourceOf(t, harness.Etched), inFolder(t), inFolder(t)
-	running := hourly.started(t, from.Server.URL(), "--piece-interval", "1h")
-	usual.started(t, from.Server.URL())
+	src, hourly, standard := sourceOf(t, harness.Etched), inFolder(t), inFolder(t)
+	running := hourly.started(t, src.Server.URL(), "--piece-interval", "1h")
+	standard.started(t, src.Server.URL())
 	var last int64
 	for range 4 {
-		last = usual.reaches(t, from)
+		last = standard.reaches(t, src)
 	}
 	// Only the first piece after a connection does not wait.
 	require.Empty(t, hourly.objects(t, fmt.Sprintf("changes/*-*0%d.0-*", last+1)))
-	from.Server.Kill()
+	src.Server.Kill()
 	hourly.stores(t, last-1)
 	stop(t, running)
 }
@@ -354,10 +354,10 @@ func TestRecoverSkipsMemberWithCorruptAlarm(t *testing.T) {
 	require.Contains(t, recovered(t, members[0].DataDir).Notes[0], "may be the damaged copy")
 	for _, healthy := range members[1:] {
 		data := filepath.Join(t.TempDir(), "data")
-		said := recovered(t, members[0].DataDir, healthy.DataDir, "--apply", "--data-dir", data,
+		output := recovered(t, members[0].DataDir, healthy.DataDir, "--apply", "--data-dir", data,
 			"--initial-cluster", "default="+harness.AdvertisedPeer, "--initial-advertise-peer-urls", harness.AdvertisedPeer)
-		require.Equal(t, healthy.DataDir, said.MostAdvanced)
-		require.Contains(t, strings.Join(said.Notes, "\n"), "has a CORRUPT alarm")
+		require.Equal(t, healthy.DataDir, output.MostAdvanced)
+		require.Contains(t, strings.Join(output.Notes, "\n"), "has a CORRUPT alarm")
 		caseOn(t, harness.Start(t, harness.Etched, "--data-dir", data)).Put("a", "2")
 	}
 }

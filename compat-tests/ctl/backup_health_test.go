@@ -22,46 +22,46 @@ import (
 // objects are the paths of the objects of all timelines that fit a pattern.
 func (b backups) objects(t *testing.T, pattern string) []string {
 	t.Helper()
-	found, err := filepath.Glob(filepath.Join(b.place, "*", pattern))
+	paths, err := filepath.Glob(filepath.Join(b.place, "*", pattern))
 	require.NoError(t, err)
-	return found
+	return paths
 }
 
 func (b backups) remove(t *testing.T, pattern string) {
 	t.Helper()
-	found := b.objects(t, pattern)
-	require.NotEmpty(t, found, pattern)
-	for _, path := range found {
+	paths := b.objects(t, pattern)
+	require.NotEmpty(t, paths, pattern)
+	for _, path := range paths {
 		require.NoError(t, os.RemoveAll(path))
 	}
 }
 
 // started is a backup that has stored a base.
-func (b backups) started(t *testing.T, endpoint string, more ...string) *copying {
+func (b backups) started(t *testing.T, endpoint string, extra ...string) *copying {
 	t.Helper()
-	running := b.run(t, endpoint, more...)
+	running := b.run(t, endpoint, extra...)
 	running.saysInTheEnd("stored a base", 1)
 	return running
 }
 
-func (c *copying) saysInTheEnd(words string, times int) {
+func (c *copying) saysInTheEnd(message string, times int) {
 	c.t.Helper()
 	defer func() {
 		if c.t.Failed() {
 			c.t.Log(c.stderr.String())
 		}
 	}()
-	harness.Within(c.t, 2*patience, words, func() bool { return strings.Count(c.stderr.String(), words) >= times })
+	harness.Within(c.t, 2*patience, message, func() bool { return strings.Count(c.stderr.String(), message) >= times })
 }
 
 func storedValue(c *Case, key string) string {
 	c.Helper()
-	answer, err := c.KV.Range(c.T.Context(), &pb.RangeRequest{Key: []byte(key)})
+	response, err := c.KV.Range(c.T.Context(), &pb.RangeRequest{Key: []byte(key)})
 	require.NoError(c, err)
-	if len(answer.Kvs) == 0 {
+	if len(response.Kvs) == 0 {
 		return ""
 	}
-	return string(answer.Kvs[0].Value)
+	return string(response.Kvs[0].Value)
 }
 
 func compactPhysically(c *Case, revision int64) {
@@ -71,16 +71,16 @@ func compactPhysically(c *Case, revision int64) {
 }
 
 func TestBackupRejectsDataFromLaggingMember(t *testing.T) {
-	onEach(t, func(t *testing.T, from *Case) {
-		b, through := inFolder(t), laggingBalancerTo(t, from)
-		from.Put("first", "1")
-		through.lagSnapshot(from)
-		from.Put("during the lag", "1")
-		running := b.started(t, through.url)
+	onEach(t, func(t *testing.T, src *Case) {
+		b, balancer := inFolder(t), laggingBalancerTo(t, src)
+		src.Put("first", "1")
+		balancer.lagSnapshot(src)
+		src.Put("during the lag", "1")
+		running := b.started(t, balancer.url)
 		require.Contains(t, running.stderr.String(), "snapshot at revision 2, but the cluster is at revision 3")
 		require.Len(t, b.objects(t, "snapshots/*"), 1)
-		through.lagWatches()
-		b.matches(t, from, 1)
+		balancer.lagWatches()
+		b.matches(t, src, 1)
 		require.Contains(t, running.stderr.String(), "the member that serves the watch is lagging")
 	})
 }
@@ -113,13 +113,13 @@ func TestBackupWithShortBaseIsCompletedFromPiecesOrRejected(t *testing.T) {
 	b := releasedBackup(t)
 	base := b.objects(t, "bases/*")[0]
 	require.NoError(t, os.Rename(base, strings.Replace(base, "0003-0000", "0005-0000", 1)))
-	always := []string{"--max-behind", "1000000h"}
-	b.must(t, "status", always...)
+	anyAge := []string{"--max-behind", "1000000h"}
+	b.must(t, "status", anyAge...)
 	require.Contains(t, b.must(t, "verify"), "its hash is 3009385403")
 	require.Contains(t, b.must(t, "diff", "3", "5"), "created /lock")
 	b.refuses(t, "its snapshot ends at revision 3", "prune", "--keep-hourly", "0")
 	b.remove(t, "changes/*04.0-*06.0-*")
-	b.refuses(t, "its snapshot ends at revision 3", "status", always...)
+	b.refuses(t, "its snapshot ends at revision 3", "status", anyAge...)
 	b.refuses(t, "contains only revisions 1 to 3", "verify")
 	b.refuses(t, "contains only revisions 1 to 3", "restore", "--data-dir", filepath.Join(t.TempDir(), "data"))
 }
@@ -128,8 +128,8 @@ func TestBackupWithShortBaseIsCompletedFromPiecesOrRejected(t *testing.T) {
 func TestRunningBackupDetectsLostObjectsAndStoresNewBase(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
-	var ends []func()
-	for number, lose := range []func(b backups){
+	var checks []func()
+	for number, damage := range []func(b backups){
 		func(b backups) { b.remove(t, "snapshots/*/*") },
 		func(b backups) { b.remove(t, "bases") },
 		func(b backups) { b.remove(t, "changes/*") },
@@ -137,25 +137,25 @@ func TestRunningBackupDetectsLostObjectsAndStoresNewBase(t *testing.T) {
 		func(b backups) { b.flipABit(t, "changes/*.zst") },
 		func(b backups) { require.NoError(t, os.Rename(b.place, b.place+".gone")) },
 	} {
-		from, b := sourceOf(t, []harness.Kind{harness.Etcd, harness.Etched}[number%2]), inFolder(t)
+		src, b := sourceOf(t, []harness.Kind{harness.Etcd, harness.Etched}[number%2]), inFolder(t)
 		metrics := harness.FreePort(t)
-		running := b.started(t, from.Server.URL(), "--metrics-addr", metrics)
-		last := b.reaches(t, from)
-		lose(b)
-		said, err := b.command("status", "--from", b.place).CombinedOutput()
+		running := b.started(t, src.Server.URL(), "--metrics-addr", metrics)
+		last := b.reaches(t, src)
+		damage(b)
+		output, err := b.command("status", "--from", b.place).CombinedOutput()
 		// Without its pieces, the backup is a whole one of an earlier time.
-		require.True(t, err != nil || strings.HasPrefix(string(said), "revision 1,") || strings.Contains(running.stderr.String(), "Taking a new base"),
-			"case %d: %s", number, said)
-		ends = append(ends, func() {
+		require.True(t, err != nil || strings.HasPrefix(string(output), "revision 1,") || strings.Contains(running.stderr.String(), "Taking a new base"),
+			"case %d: %s", number, output)
+		checks = append(checks, func() {
 			running.saysInTheEnd("Taking a new base", 1)
 			running.saysInTheEnd("stored a base", 2)
 			require.GreaterOrEqual(t, backupMetric(t, metrics, "losses_total"), 1.0)
 			b.stores(t, last)
-			require.Contains(t, b.must(t, "verify", "--endpoints", from.Server.URL()), "the same hash")
+			require.Contains(t, b.must(t, "verify", "--endpoints", src.Server.URL()), "the same hash")
 		})
 	}
-	for _, end := range ends {
-		end()
+	for _, check := range checks {
+		check()
 	}
 }
 
@@ -166,26 +166,26 @@ func TestBackupStartsNewTimelineForRecreatedCluster(t *testing.T) {
 			compactPhysically(c, c.Put("/ready", "yes").Header.Revision)
 			return c
 		}
-		plain, encrypted, through := inFolder(t), inFolder(t), laggingBalancerTo(t, provision(first, "old"))
+		plain, encrypted, balancer := inFolder(t), inFolder(t), laggingBalancerTo(t, provision(first, "old"))
 		// One writer lives through the change, and the other one, which cannot read its backup, is started again.
-		living := plain.started(t, through.url)
-		stop(t, encrypted.started(t, through.url, "--recipient", publicAgeKey))
+		plainRun := plain.started(t, balancer.url)
+		stop(t, encrypted.started(t, balancer.url, "--recipient", publicAgeKey))
 		second := provision(sourceOf(t, first.Server.Kind), "new")
-		through.switchTo(second)
+		balancer.switchTo(second)
 		first.Server.Kill()
-		again := encrypted.started(t, through.url, "--recipient", publicAgeKey)
-		require.Contains(t, again.stderr.String(), "starting a new timeline")
-		living.saysInTheEnd("starting a new timeline", 1)
+		encryptedRun := encrypted.started(t, balancer.url, "--recipient", publicAgeKey)
+		require.Contains(t, encryptedRun.stderr.String(), "starting a new timeline")
+		plainRun.saysInTheEnd("starting a new timeline", 1)
 		last := plain.reaches(t, second)
 		encrypted.stores(t, last)
-		require.Contains(t, plain.must(t, "verify", "--endpoints", through.url), "the same hash")
-		require.Contains(t, encrypted.must(t, "verify", "--endpoints", through.url, "--identity", ageKeyFile(t, secretAgeKey)), "the same hash")
-		stop(t, again)
+		require.Contains(t, plain.must(t, "verify", "--endpoints", balancer.url), "the same hash")
+		require.Contains(t, encrypted.must(t, "verify", "--endpoints", balancer.url, "--identity", ageKeyFile(t, secretAgeKey)), "the same hash")
+		stop(t, encryptedRun)
 		// The same cluster is recognised.
-		again = encrypted.started(t, through.url, "--recipient", publicAgeKey)
-		require.NotContains(t, again.stderr.String(), "starting a new timeline")
+		encryptedRun = encrypted.started(t, balancer.url, "--recipient", publicAgeKey)
+		require.NotContains(t, encryptedRun.stderr.String(), "starting a new timeline")
 		// The old data is never taken for the present one.
-		stop(t, living)
+		stop(t, plainRun)
 		require.NoError(t, os.RemoveAll(plain.objects(t, "bases")[1]))
 		plain.refuses(t, "has no base", "status")
 		plain.refuses(t, "has no base", "restore", "--data-dir", filepath.Join(t.TempDir(), "data"))
@@ -193,55 +193,55 @@ func TestBackupStartsNewTimelineForRecreatedCluster(t *testing.T) {
 }
 
 func TestBackupRecoversFromClockJumpAndWarnsOfAmbiguousTimes(t *testing.T) {
-	onEach(t, func(t *testing.T, from *Case) {
+	onEach(t, func(t *testing.T, src *Case) {
 		b := inFolder(t)
 		writer, set := b.withClock(t)
-		running := writer.started(t, from.Server.URL())
-		correct := set("forward")
+		running := writer.started(t, src.Server.URL())
+		restoreClock := set("forward")
 		running.saysInTheEnd("the clock was set forward by 7200 s", 1)
-		from.Put("a", "old")
+		src.Put("a", "old")
 		harness.Within(t, patience, "a piece from the future", func() bool { return len(b.objects(t, "changes/*02.0-*03.0-*.zst")) > 0 })
 		b.refuses(t, "in the future: its age is unknown", "status")
-		correct()
+		restoreClock()
 		running.saysInTheEnd("the clock was set back by 7200 s", 1)
-		b.stores(t, from.Put("a", "new").Header.Revision)
-		revision := b.reaches(t, from)
-		moment := time.Now().Format(time.RFC3339Nano)
+		b.stores(t, src.Put("a", "new").Header.Revision)
+		revision := b.reaches(t, src)
+		timestamp := time.Now().Format(time.RFC3339Nano)
 		require.Contains(t, b.must(t, "list"), "are unreliable")
 		harness.Within(t, patience, "a later moment", func() bool {
-			b.reaches(t, from)
-			return b.command("diff", moment, "--from", b.place).Run() == nil
+			b.reaches(t, src)
+			return b.command("diff", timestamp, "--from", b.place).Run() == nil
 		})
 		stop(t, running)
-		said := b.must(t, "diff", moment)
-		require.Contains(t, said, fmt.Sprintf("the cluster had revision %d\n", revision))
-		require.Contains(t, said, "warning: the clock of the backup was set back")
+		output := b.must(t, "diff", timestamp)
+		require.Contains(t, output, fmt.Sprintf("the cluster had revision %d\n", revision))
+		require.Contains(t, output, "warning: the clock of the backup was set back")
 		b.refuses(t, "s behind: it ends at ", "status", "--max-behind", "1ms")
 	})
 }
 
 func TestRestoredClusterOmitsCompactedHistoryAndAcceptsWrites(t *testing.T) {
-	onEach(t, func(t *testing.T, from *Case) {
+	onEach(t, func(t *testing.T, src *Case) {
 		b := inFolder(t)
-		running := b.started(t, from.Server.URL())
-		from.Put("kept", "1")
-		from.Put("deleted", "1")
-		from.Delete("deleted")
+		running := b.started(t, src.Server.URL())
+		src.Put("kept", "1")
+		src.Put("deleted", "1")
+		src.Delete("deleted")
 		random, value := rand.NewChaCha8([32]byte{}), make([]byte, 256<<10)
 		var floor int64
 		for range 24 {
 			_, _ = random.Read(value)
-			floor = from.Put("large", string(value)).Header.Revision
+			floor = src.Put("large", string(value)).Header.Revision
 		}
-		compactPhysically(from, floor)
+		compactPhysically(src, floor)
 		var last int64
 		harness.Within(t, patience, "the compaction in the backup", func() bool {
-			last = b.reaches(t, from)
+			last = b.reaches(t, src)
 			return strings.Contains(b.must(t, "verify", "-w", "json"), fmt.Sprintf(`"compactRevision":%d,`, floor))
 		})
 		stop(t, running)
-		restored := b.served(t, from.Server.Kind, last)
-		require.Equal(t, hashAt(t, from, last), hashAt(t, restored, last))
+		restored := b.served(t, src.Server.Kind, last)
+		require.Equal(t, hashAt(t, src, last), hashAt(t, restored, last))
 		restored.Server.Stop(t)
 		restored.Server.RestartWith(t, "--quota-backend-bytes", strconv.Itoa(4<<20))
 		restored = caseOn(t, restored.Server)
@@ -251,13 +251,13 @@ func TestRestoredClusterOmitsCompactedHistoryAndAcceptsWrites(t *testing.T) {
 }
 
 func TestBackupKeepsLastStateOfLostClusterForDailyRetention(t *testing.T) {
-	onEach(t, func(t *testing.T, from *Case) {
+	onEach(t, func(t *testing.T, src *Case) {
 		b := inFolder(t)
-		running := b.started(t, from.Server.URL())
-		from.Put("precious", "1")
-		last := strconv.FormatInt(b.reaches(t, from), 10)
+		running := b.started(t, src.Server.URL())
+		src.Put("precious", "1")
+		last := strconv.FormatInt(b.reaches(t, src), 10)
 		stop(t, running)
-		running = b.started(t, sourceOf(t, from.Server.Kind).Server.URL())
+		running = b.started(t, sourceOf(t, src.Server.Kind).Server.URL())
 		running.signal(syscall.SIGUSR1)
 		running.saysInTheEnd("stored a base", 2)
 		stop(t, running)
@@ -277,10 +277,10 @@ func TestBackupKeepsLastStateOfLostClusterForDailyRetention(t *testing.T) {
 func TestBackupWithCorruptBaseStaysUsableAndVerifyReportsIt(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
-	from, b := sourceOf(t, harness.Etched), inFolder(t)
-	running := b.started(t, from.Server.URL())
+	src, b := sourceOf(t, harness.Etched), inFolder(t)
+	running := b.started(t, src.Server.URL())
 	older := b.objects(t, "snapshots/*")[0]
-	b.stores(t, from.Put("a", "1").Header.Revision)
+	b.stores(t, src.Put("a", "1").Header.Revision)
 	running.signal(syscall.SIGUSR1)
 	running.saysInTheEnd("stored a base", 2)
 	stop(t, running)
@@ -290,12 +290,12 @@ func TestBackupWithCorruptBaseStaysUsableAndVerifyReportsIt(t *testing.T) {
 			b.flipABit(t, "snapshots/"+filepath.Base(folder)+"/*")
 		}
 	}
-	from.Delete("a")
+	src.Delete("a")
 	require.Contains(t, b.must(t, "status"), "a restore needs an older base")
 	require.Contains(t, b.must(t, "diff", "1"), "created a")
 	require.Contains(t, b.must(t, "history", "a"), "created")
-	require.Contains(t, b.must(t, "restore", "--prefix", "a", "--endpoints", from.Server.URL(), "--apply"), "restored 1 key")
-	said, err := b.command("verify", "--all", "--from", b.place).CombinedOutput()
+	require.Contains(t, b.must(t, "restore", "--prefix", "a", "--endpoints", src.Server.URL(), "--apply"), "restored 1 key")
+	output, err := b.command("verify", "--all", "--from", b.place).CombinedOutput()
 	require.Error(t, err)
-	require.Contains(t, string(said), "1 of 2 bases cannot be restored")
+	require.Contains(t, string(output), "1 of 2 bases cannot be restored")
 }

@@ -25,7 +25,7 @@ type backupHistory struct {
 	*testing.T
 	random   *rand.Rand
 	cluster  *Case
-	through  *laggingBalancer
+	balancer *laggingBalancer
 	b        backups
 	writer   backups
 	setClock func(direction string) (correct func())
@@ -57,37 +57,37 @@ func TestBackupUnderRandomFaultsMatchesClusterOrReportsFailure(t *testing.T) {
 			if seed/2%2 == 1 {
 				h.encrypt, h.decrypt = []string{"--recipient", publicAgeKey}, []string{"--identity", ageKeyFile(t, secretAgeKey)}
 			}
-			h.through = laggingBalancerTo(t, h.cluster)
+			h.balancer = laggingBalancerTo(t, h.cluster)
 			h.writer, h.setClock = h.b.withClock(t)
 			h.put("secret", "first")
 			h.start().saysInTheEnd("stored a base", 1)
-			h.happen()
+			h.injectFaults()
 		})
 	}
 }
 
-func (h *backupHistory) happen() {
+func (h *backupHistory) injectFaults() {
 	faults := map[string]func(){
 		"compaction":      func() { compactPhysically(h.cluster, h.write()) },
-		"old snapshot":    func() { h.through.lagSnapshot(h.cluster); h.write(); h.newBase() },
-		"lagging watch":   func() { h.through.lagWatches(); h.write() },
+		"old snapshot":    func() { h.balancer.lagSnapshot(h.cluster); h.write(); h.newBase() },
+		"lagging watch":   func() { h.balancer.lagWatches(); h.write() },
 		"killed writer":   h.killWriters,
 		"second writer":   func() { h.start().saysInTheEnd("backing up", 1) },
 		"rebuild":         h.rebuild,
 		"restore":         h.restore,
 		"step of a clock": h.stepClock,
-		"lost object":     func() { h.harm(os.Remove) },
-		"damaged object":  func() { h.harm(func(path string) error { return os.Truncate(path, 25) }) },
+		"lost object":     func() { h.damageObject(os.Remove) },
+		"damaged object":  func() { h.damageObject(func(path string) error { return os.Truncate(path, 25) }) },
 		"prune":           h.prune,
 	}
 	names := slices.Sorted(maps.Keys(faults))
-	h.random.Shuffle(len(names), func(one, two int) { names[one], names[two] = names[two], names[one] })
+	h.random.Shuffle(len(names), func(i, j int) { names[i], names[j] = names[j], names[i] })
 	for _, name := range names {
 		h.Log(name)
 		faults[name]()
 		last := h.write()
 		harness.WithinSlowly(h, 2*patience, "health after "+name, func() bool {
-			if h.holds() >= last {
+			if h.checkInvariant() >= last {
 				return true
 			}
 			// Without changes, a writer stores its time only every ten seconds.
@@ -102,40 +102,40 @@ func (h *backupHistory) happen() {
 // status returns the revision that `status` names, or 0 if it fails.
 func (h *backupHistory) status() int64 {
 	var status struct{ Revision int64 }
-	behind := min(time.Since(h.since), time.Minute)
-	said, err := h.b.command("status", "--from", h.b.place, "-w", "json", "--max-behind", behind.String()).Output()
-	if behind <= 0 || err != nil {
+	maxBehind := min(time.Since(h.since), time.Minute)
+	output, err := h.b.command("status", "--from", h.b.place, "-w", "json", "--max-behind", maxBehind.String()).Output()
+	if maxBehind <= 0 || err != nil {
 		return 0
 	}
-	require.NoError(h, json.Unmarshal(said, &status))
+	require.NoError(h, json.Unmarshal(output, &status))
 	return status.Revision
 }
 
-// holds checks the promise, and returns the revision that `status` names, or 0 if it fails.
-func (h *backupHistory) holds() int64 {
+// checkInvariant checks the promise, and returns the revision that `status` names, or 0 if it fails.
+func (h *backupHistory) checkInvariant() int64 {
 	h.Helper()
 	revision := h.status()
 	if revision == 0 {
 		return 0
 	}
 	output, err := h.b.command(append([]string{"verify", "--from", h.b.place, "--endpoints", h.cluster.Server.URL()}, h.decrypt...)...).CombinedOutput()
-	switch said := string(output); {
-	case err == nil, strings.Contains(said, "can still be restored from another base"):
+	switch stderr := string(output); {
+	case err == nil, strings.Contains(stderr, "can still be restored from another base"):
 		return revision
-	case strings.Contains(said, "has been compacted"):
+	case strings.Contains(stderr, "has been compacted"):
 		// A backup may be some seconds behind a compaction. Then the cluster has no hash to compare.
-	case strings.Contains(said, "compare another revision"):
+	case strings.Contains(stderr, "compare another revision"):
 		// At the revision of a compaction, the cluster answers with a hash that covers what it has removed. A base from
 		// after that compaction cannot have it. The caller waits for the next revision, and compares that.
-	case strings.Contains(said, "differs from the cluster") || h.status() == revision:
+	case strings.Contains(stderr, "differs from the cluster") || h.status() == revision:
 		// Otherwise a writer has found a gap between the two commands.
-		h.Fatalf("status names revision %d, but: %s", revision, said)
+		h.Fatalf("status names revision %d, but: %s", revision, stderr)
 	}
 	return 0
 }
 
 func (h *backupHistory) start() *copying {
-	running := h.writer.run(h.T, h.through.url, h.encrypt...)
+	running := h.writer.run(h.T, h.balancer.url, h.encrypt...)
 	h.Cleanup(func() {
 		if h.Failed() {
 			list, _ := h.b.command("list", "--from", h.b.place).CombinedOutput()
@@ -180,32 +180,32 @@ func (h *backupHistory) killWriters() {
 	h.start().saysInTheEnd("backing up", 1)
 }
 
-func (h *backupHistory) replace(by *Case) {
-	h.through.switchTo(by)
+func (h *backupHistory) replace(replacement *Case) {
+	h.balancer.switchTo(replacement)
 	h.cluster.Server.Kill()
 	// The time of a change may be two seconds late.
-	h.cluster, h.since = by, time.Now().Add(2*time.Second)
+	h.cluster, h.since = replacement, time.Now().Add(2*time.Second)
 }
 
 // rebuild repeats all writes on an empty server. Only the first value is another one.
 func (h *backupHistory) rebuild() {
-	again := sourceOf(h.T, h.cluster.Server.Kind)
+	rebuilt := sourceOf(h.T, h.cluster.Server.Kind)
 	h.script[0][1] += " again"
 	for _, pair := range h.script {
-		again.Put(pair[0], pair[1])
+		rebuilt.Put(pair[0], pair[1])
 	}
-	h.replace(again)
+	h.replace(rebuilt)
 }
 
 // restore replaces the cluster by its backup, which lacks the last writes.
 func (h *backupHistory) restore() {
 	data := filepath.Join(h.TempDir(), "data")
 	to := string(h.cluster.Server.Kind)
-	said, err := h.b.command(append([]string{"restore", "--from", h.b.place, "-w", "json", "--to", to, "--data-dir", data, "--initial-cluster",
+	output, err := h.b.command(append([]string{"restore", "--from", h.b.place, "-w", "json", "--to", to, "--data-dir", data, "--initial-cluster",
 		"default=" + harness.AdvertisedPeer, "--initial-advertise-peer-urls", harness.AdvertisedPeer}, h.decrypt...)...).Output()
 	require.NoError(h, err)
 	var restored struct{ Revision int }
-	require.NoError(h, json.Unmarshal(said, &restored))
+	require.NoError(h, json.Unmarshal(output, &restored))
 	h.write()
 	h.script = h.script[:restored.Revision-1]
 	h.replace(caseOn(h.T, harness.Start(h, h.cluster.Server.Kind, "--data-dir", data)))
@@ -214,17 +214,17 @@ func (h *backupHistory) restore() {
 func (h *backupHistory) stepClock() {
 	running := h.running[0]
 	steps := strings.Count(running.stderr.String(), "the clock was set")
-	correct := h.setClock([]string{"forward", "back"}[h.random.IntN(2)])
+	restoreClock := h.setClock([]string{"forward", "back"}[h.random.IntN(2)])
 	running.saysInTheEnd("the clock was set", steps+1)
 	next := fmt.Sprintf("changes/*-*0%d.0-*", h.write()+1)
 	harness.Within(h, patience, "a piece with a wrong time", func() bool { return len(h.b.objects(h.T, next)) > 0 })
-	h.holds()
-	correct()
+	h.checkInvariant()
+	restoreClock()
 	running.saysInTheEnd("the clock was set", steps+2)
 }
 
-// harm hits one of the last objects of a kind. A writer would notice that within half a minute.
-func (h *backupHistory) harm(do func(path string) error) {
+// damageObject hits one of the last objects of a kind. A writer would notice that within half a minute.
+func (h *backupHistory) damageObject(do func(path string) error) {
 	pattern := []string{"bases/*.zst", "snapshots/*/*", "changes/*", "states/*"}[h.random.IntN(4)]
 	var objects []string
 	harness.Within(h, patience, pattern, func() bool { objects = h.b.objects(h.T, pattern); return len(objects) > 0 })
@@ -233,15 +233,15 @@ func (h *backupHistory) harm(do func(path string) error) {
 	if err := do(path); !os.IsNotExist(err) {
 		require.NoError(h, err)
 	}
-	h.holds()
+	h.checkInvariant()
 	h.killWriters()
 }
 
 // prune may refuse because of a damaged base.
 func (h *backupHistory) prune() {
-	said, _ := h.b.command("prune", "--from", h.b.place, "--keep-hourly", "0", "--keep-daily", strconv.Itoa(h.random.IntN(2))).CombinedOutput()
-	h.Logf("%s", said)
+	output, _ := h.b.command("prune", "--from", h.b.place, "--keep-hourly", "0", "--keep-daily", strconv.Itoa(h.random.IntN(2))).CombinedOutput()
+	h.Logf("%s", output)
 	// A writer would mend a loss, so the backup is verified at once.
-	said, err := h.b.command(append([]string{"verify", "--from", h.b.place}, h.decrypt...)...).CombinedOutput()
-	require.True(h, err == nil || strings.Contains(string(said), "can still be restored"), "after prune: %s", said)
+	output, err := h.b.command(append([]string{"verify", "--from", h.b.place}, h.decrypt...)...).CombinedOutput()
+	require.True(h, err == nil || strings.Contains(string(output), "can still be restored"), "after prune: %s", output)
 }

@@ -16,10 +16,10 @@ import (
 func TestBackupDoesNotFallBackToInstanceCredentials(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
-	var wasAsked atomic.Bool
-	mock := httptest.NewServer(http.HandlerFunc(func(answer http.ResponseWriter, _ *http.Request) {
-		wasAsked.Store(true)
-		answer.WriteHeader(http.StatusForbidden)
+	var wasCalled atomic.Bool
+	mock := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		wasCalled.Store(true)
+		w.WriteHeader(http.StatusForbidden)
 	}))
 	defer mock.Close()
 	host := mock.Listener.Addr().String()
@@ -28,7 +28,7 @@ func TestBackupDoesNotFallBackToInstanceCredentials(t *testing.T) {
 		"IDENTITY_ENDPOINT", "GOOGLE_BASE_URL"} {
 		env = append(env, name+"="+mock.URL)
 	}
-	for _, one := range []struct{ place, variables, refusal string }{
+	for _, tc := range []struct{ place, variables, refusal string }{
 		{"az://c", "AZURE_CLIENT_ID=a AZURE_CLIENT_SECRET=b", "needs AZURE_CLIENT_ID and AZURE_TENANT_ID"},
 		{"az://c", "AZURE_CLIENT_CERTIFICATE_PATH=a", "PATH is not supported"},
 		{"gs://b", "CLOUDSDK_AUTH_ACCESS_TOKEN=a", "TOKEN is not supported"},
@@ -38,11 +38,11 @@ func TestBackupDoesNotFallBackToInstanceCredentials(t *testing.T) {
 		{"az://c", "AZURE_CLIENT_CERTIFICATE_PATH=a AZURE_STORAGE_KEY=a2V5", ""},
 		{"s3://b", "AWS_SKIP_SIGNATURE=true AWS_EC2_METADATA_DISABLED=true", ""},
 	} {
-		command := backups{}.command("list", "--from", one.place)
-		command.Env = append(strings.Fields(one.variables), env...)
-		said, err := command.CombinedOutput()
+		command := backups{}.command("list", "--from", tc.place)
+		command.Env = append(strings.Fields(tc.variables), env...)
+		output, err := command.CombinedOutput()
 		assert.Error(t, err)
-		assert.Contains(t, string(said), one.refusal)
-		assert.Equal(t, one.refusal == "", wasAsked.Swap(false), "%s: %s", one.variables, said)
+		assert.Contains(t, string(output), tc.refusal)
+		assert.Equal(t, tc.refusal == "", wasCalled.Swap(false), "%s: %s", tc.variables, output)
 	}
 }

@@ -30,10 +30,10 @@ func TestDocumentedBackupCommandsWork(t *testing.T) {
 	restores, err := os.ReadFile(filepath.Join("..", "..", "docs", "RESTORE.md"))
 	require.NoError(t, err)
 	page = append(page, restores...)
-	from := caseOn(t, harness.Start(t, harness.Etched))
-	from.Put("/shop/color", "green")
+	src := caseOn(t, harness.Start(t, harness.Etched))
+	src.Put("/shop/color", "green")
 	plain, bucket := inFolder(t), inFolder(t)
-	at, ran := "", 0
+	timestamp, executed := "", 0
 	for _, section := range strings.Split(string(page), "\n#") {
 		block := shellBlock.FindStringSubmatch(section)
 		// The tests of clusters run the other blocks.
@@ -42,24 +42,24 @@ func TestDocumentedBackupCommandsWork(t *testing.T) {
 		}
 		heading, _, _ := strings.Cut(strings.TrimLeft(section, "# "), "\n")
 		t.Run(heading, func(t *testing.T) {
-			ran++
+			executed++
 			if _, err := exec.LookPath("age-keygen"); err != nil && strings.Contains(block[1], "age-keygen") {
 				t.Skip("[needs age]")
 			}
 			folder, key := t.TempDir(), ""
-			for _, printed := range strings.Split(strings.TrimSpace(block[1]), "\n") {
-				line := strings.NewReplacer("etchedutl ", `exec "$TOOL" `, "http://127.0.0.1:2379", from.Server.URL(),
+			for _, documented := range strings.Split(strings.TrimSpace(block[1]), "\n") {
+				line := strings.NewReplacer("etchedutl ", `exec "$TOOL" `, "http://127.0.0.1:2379", src.Server.URL(),
 					"/var/backups/etcd", plain.place, "s3://bucket/etcd", bucket.place, "/var/lib/etcd", "restored",
-					"age1...", key).Replace(pointInTime.ReplaceAllString(printed, "--at "+at))
+					"age1...", key).Replace(pointInTime.ReplaceAllString(documented, "--at "+timestamp))
 				require.NotRegexp(t, ` /var/(lib|backups)| (s3|gs|az)://`, line)
 				command := exec.Command("sh", "-c", line)
 				command.Dir, command.SysProcAttr = folder, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 				command.Env = []string{"PATH=" + os.Getenv("PATH"), "TOOL=" + harness.Binary("etchedutl"),
-					"ETCDCTL_ENDPOINTS=" + from.Server.URL()}
-				if !strings.Contains(printed, "backup run") {
-					said, err := command.CombinedOutput()
-					require.NoError(t, err, "%s\n%s", printed, said)
-					key = agePublicKey.FindString(string(said))
+					"ETCDCTL_ENDPOINTS=" + src.Server.URL()}
+				if !strings.Contains(documented, "backup run") {
+					output, err := command.CombinedOutput()
+					require.NoError(t, err, "%s\n%s", documented, output)
+					key = agePublicKey.FindString(string(output))
 					continue
 				}
 				running, b := follow(t, command), plain
@@ -67,12 +67,12 @@ func TestDocumentedBackupCommandsWork(t *testing.T) {
 					b = bucket
 				}
 				running.says("stored a base", 1)
-				b.reaches(t, from)
+				b.reaches(t, src)
 				// The commands with a time read the folder.
 				if b.place == plain.place {
-					at = time.Now().UTC().Format(time.RFC3339Nano)
+					timestamp = time.Now().UTC().Format(time.RFC3339Nano)
 				}
-				b.reaches(t, from)
+				b.reaches(t, src)
 				stop(t, running)
 			}
 			if strings.Contains(block[1], "backup restore") {
@@ -82,5 +82,5 @@ func TestDocumentedBackupCommandsWork(t *testing.T) {
 			}
 		})
 	}
-	require.Len(t, regexp.MustCompile("```sh\n[^`]*etchedutl backup").FindAll(page, -1), ran)
+	require.Len(t, regexp.MustCompile("```sh\n[^`]*etchedutl backup").FindAll(page, -1), executed)
 }

@@ -33,34 +33,34 @@ func twoBases(t *testing.T) (*Case, backups) {
 	t.Helper()
 	t.Parallel()
 	harness.NeedsEtched(t)
-	from, b := sourceOf(t, harness.Etched), inFolder(t)
+	src, b := sourceOf(t, harness.Etched), inFolder(t)
 	for range 2 {
-		running := b.started(t, from.Server.URL())
-		b.reaches(t, from)
+		running := b.started(t, src.Server.URL())
+		b.reaches(t, src)
 		stop(t, running)
 	}
-	return from, b
+	return src, b
 }
 
-// try runs a command, behind the program in `before` if there is one.
-func (b backups) try(t *testing.T, args []string, before ...string) (string, error) {
+// try runs a command, behind the program in `wrapper` if there is one.
+func (b backups) try(t *testing.T, args []string, wrapper ...string) (string, error) {
 	command := b.command(slices.Concat(args, []string{"--from", b.place})...)
-	if len(before) > 0 {
-		command.Path, command.Args = before[0], append(before, command.Args...)
+	if len(wrapper) > 0 {
+		command.Path, command.Args = wrapper[0], append(wrapper, command.Args...)
 	}
 	command.Dir = t.TempDir()
-	said, err := command.CombinedOutput()
-	return string(said), err
+	output, err := command.CombinedOutput()
+	return string(output), err
 }
 
 type serveRequest = func() *httptest.ResponseRecorder
 
-func refuseRequest(out http.ResponseWriter, code int) {
-	http.Error(out, "<Error><Message>Injected fault</Message></Error>", code)
+func refuseRequest(w http.ResponseWriter, code int) {
+	http.Error(w, "<Error><Message>Injected fault</Message></Error>", code)
 }
 
-func sendHalf(out http.ResponseWriter, response *httptest.ResponseRecorder) {
-	sendResponse(out, response.Code, response.Body.Len(), response.Body.Bytes()[:response.Body.Len()/2])
+func sendHalf(w http.ResponseWriter, response *httptest.ResponseRecorder) {
+	sendResponse(w, response.Code, response.Body.Len(), response.Body.Bytes()[:response.Body.Len()/2])
 }
 
 type namedFault struct {
@@ -73,36 +73,36 @@ type namedFault struct {
 }
 
 var storeFaults = []namedFault{
-	{"busy", "", "", func(out http.ResponseWriter, _ *http.Request, _ serveRequest) {
-		refuseRequest(out, http.StatusServiceUnavailable)
+	{"busy", "", "", func(w http.ResponseWriter, _ *http.Request, _ serveRequest) {
+		refuseRequest(w, http.StatusServiceUnavailable)
 	}},
-	{"denied", "", "Injected fault", func(out http.ResponseWriter, _ *http.Request, _ serveRequest) {
-		refuseRequest(out, http.StatusForbidden)
+	{"denied", "", "Injected fault", func(w http.ResponseWriter, _ *http.Request, _ serveRequest) {
+		refuseRequest(w, http.StatusForbidden)
 	}},
-	{"executed but denied", "PUT", "Injected fault", func(out http.ResponseWriter, _ *http.Request, serve serveRequest) {
+	{"executed but denied", "PUT", "Injected fault", func(w http.ResponseWriter, _ *http.Request, serve serveRequest) {
 		serve()
-		refuseRequest(out, http.StatusForbidden)
+		refuseRequest(w, http.StatusForbidden)
 	}},
 	{"closed", "", "", func(_ http.ResponseWriter, _ *http.Request, serve serveRequest) {
 		serve()
 		panic(http.ErrAbortHandler)
 	}},
-	{"cut", "", "", func(out http.ResponseWriter, _ *http.Request, serve serveRequest) { sendHalf(out, serve()) }},
-	{"shorter object", "GET", "is damaged", func(out http.ResponseWriter, _ *http.Request, serve serveRequest) {
+	{"cut", "", "", func(w http.ResponseWriter, _ *http.Request, serve serveRequest) { sendHalf(w, serve()) }},
+	{"shorter object", "GET", "is damaged", func(w http.ResponseWriter, _ *http.Request, serve serveRequest) {
 		response := serve()
 		response.Body.Truncate(response.Body.Len() / 2)
-		sendResponse(out, response.Code, response.Body.Len(), response.Body.Bytes())
+		sendResponse(w, response.Code, response.Body.Len(), response.Body.Bytes())
 	}},
-	{"no listing", "LIST", "", func(out http.ResponseWriter, _ *http.Request, _ serveRequest) { refuseRequest(out, http.StatusOK) }},
-	{"empty listing", "LIST", "there is no backup", func(out http.ResponseWriter, _ *http.Request, _ serveRequest) {
-		_, _ = io.WriteString(out, "<ListBucketResult/>")
+	{"no listing", "LIST", "", func(w http.ResponseWriter, _ *http.Request, _ serveRequest) { refuseRequest(w, http.StatusOK) }},
+	{"empty listing", "LIST", "there is no backup", func(w http.ResponseWriter, _ *http.Request, _ serveRequest) {
+		_, _ = io.WriteString(w, "<ListBucketResult/>")
 	}},
 }
 
 var storeStalls = []namedFault{
 	{"stalled", "", "", func(_ http.ResponseWriter, request *http.Request, _ serveRequest) { <-request.Context().Done() }},
-	{"stalled body", "LIST", "", func(out http.ResponseWriter, request *http.Request, serve serveRequest) {
-		sendHalf(out, serve())
+	{"stalled body", "LIST", "", func(w http.ResponseWriter, request *http.Request, serve serveRequest) {
+		sendHalf(w, serve())
 		<-request.Context().Done()
 	}},
 }
@@ -113,14 +113,14 @@ func withEachFault(t *testing.T, b backups, operations []string, body func(*test
 	if triesEachOperation {
 		faults, env = slices.Concat(faults, storeStalls), []string{"AWS_TIMEOUT=1s"}
 	}
-	for at, operation := range operations {
-		for _, one := range faults {
-			isChosen := triesEachOperation || !slices.Contains(operations[at+1:], operation)
-			if isChosen && (one.operation == "" || one.operation == operation) {
-				t.Run(fmt.Sprint(at, " ", operation, " ", one.name), func(t *testing.T) {
+	for i, operation := range operations {
+		for _, fault := range faults {
+			isChosen := triesEachOperation || !slices.Contains(operations[i+1:], operation)
+			if isChosen && (fault.operation == "" || fault.operation == operation) {
+				t.Run(fmt.Sprint(i, " ", operation, " ", fault.name), func(t *testing.T) {
 					bucket := newBucket(t, b)
-					bucket.faultAt, bucket.fault = at, one.fault
-					body(t, bucket, bucket.serve(t, env...), one.cause)
+					bucket.faultAt, bucket.fault = i, fault.fault
+					body(t, bucket, bucket.serve(t, env...), fault.cause)
 				})
 			}
 		}
@@ -137,22 +137,22 @@ func TestBackupCommandSurvivesOrReportsObjectStoreFault(t *testing.T) {
 	for _, args := range commands {
 		t.Run(args[0], func(t *testing.T) {
 			t.Parallel()
-			sound := newBucket(t, b)
-			before := sound.names()
-			expected, err := sound.serve(t).try(t, args)
+			healthy := newBucket(t, b)
+			before := healthy.names()
+			expected, err := healthy.serve(t).try(t, args)
 			require.NoError(t, err, expected)
-			kept := slices.DeleteFunc(sound.names(), func(name string) bool { return !slices.Contains(before, name) })
-			withEachFault(t, b, sound.operations(), func(t *testing.T, bucket *faultyBucket, remote backups, cause string) {
-				said, err := remote.try(t, args)
+			kept := slices.DeleteFunc(healthy.names(), func(name string) bool { return !slices.Contains(before, name) })
+			withEachFault(t, b, healthy.operations(), func(t *testing.T, bucket *faultyBucket, remote backups, cause string) {
+				output, err := remote.try(t, args)
 				switch {
 				case err != nil:
-					require.NotEmpty(t, cause, said)
-					require.Regexp(t, cause, said)
-				case args[0] == "history" && strings.Contains(said, "another base was used"):
+					require.NotEmpty(t, cause, output)
+					require.Regexp(t, cause, output)
+				case args[0] == "history" && strings.Contains(output, "another base was used"):
 					// A later base has the changes without their times.
-					require.Equal(t, "is damaged", cause, said)
+					require.Equal(t, "is damaged", cause, output)
 				case args[0] != "status" && (args[0] != "prune" || cause == ""):
-					require.Subset(t, strings.Split(said, "\n"), strings.Split(expected, "\n"))
+					require.Subset(t, strings.Split(output, "\n"), strings.Split(expected, "\n"))
 				}
 				require.Subset(t, bucket.names(), kept)
 				if args[0] == "prune" && cause != "" {
@@ -168,15 +168,15 @@ func TestBackupRunSurvivesOrReportsObjectStoreFault(t *testing.T) {
 	if !triesEachOperation {
 		t.Skip("[needs $BACKUP_EACH_OPERATION]")
 	}
-	from, b := twoBases(t)
-	revision := from.Put("later", "1").Header.Revision
-	sound := newBucket(t, b)
-	stop(t, sound.serve(t).started(t, from.Server.URL()))
+	src, b := twoBases(t)
+	revision := src.Put("later", "1").Header.Revision
+	healthy := newBucket(t, b)
+	stop(t, healthy.serve(t).started(t, src.Server.URL()))
 	// The requests of its tasks have no fixed order, so a fault must fit each operation.
-	operations := slices.Repeat([]string{"PUT"}, len(sound.operations()))
+	operations := slices.Repeat([]string{"PUT"}, len(healthy.operations()))
 	withEachFault(t, b, operations, func(t *testing.T, bucket *faultyBucket, remote backups, cause string) {
 		t.Parallel()
-		running, hasExited := remote.run(t, from.Server.URL()), false
+		running, hasExited := remote.run(t, src.Server.URL()), false
 		harness.Within(t, patience, "a base or an exit", func() bool {
 			select {
 			case <-running.done:
@@ -194,8 +194,8 @@ func TestBackupRunSurvivesOrReportsObjectStoreFault(t *testing.T) {
 			require.NotEmpty(t, cause, running.stderr.String())
 			require.Regexp(t, cause, running.stderr.String())
 		}
-		if said := remote.must(t, "verify", "--all"); !hasExited {
-			require.Contains(t, said, fmt.Sprintf("revision %d can be restored;", revision))
+		if output := remote.must(t, "verify", "--all"); !hasExited {
+			require.Contains(t, output, fmt.Sprintf("revision %d can be restored;", revision))
 		}
 	})
 }
@@ -220,17 +220,17 @@ func TestBackupPruneLosesNothingOnFailedSyscall(t *testing.T) {
 		paths = slices.Concat([]string{b.place}, b.objects(t, ""), b.objects(t, "*"), b.objects(t, "*/*"), b.objects(t, "*/*/*"))
 		calls = append(calls, "openat", "read,getdents64", "?unlink,unlinkat,fsync")
 	}
-	old := b.must(t, "prune", append(pruneAll[1:], "--dry-run")...)
-	kept := slices.DeleteFunc(newBucket(t, b).names(), func(name string) bool { return strings.Contains(old, name[len(bucketPrefix):]) })
+	prunable := b.must(t, "prune", append(pruneAll[1:], "--dry-run")...)
+	kept := slices.DeleteFunc(newBucket(t, b).names(), func(name string) bool { return strings.Contains(prunable, name[len(bucketPrefix):]) })
 	for _, path := range paths {
 		for _, call := range calls {
 			copied := b.copied(t)
 			for _, file := range copied.objectFiles(t) {
 				require.NoError(t, os.Chtimes(file, time.Time{}, time.Now().AddDate(0, 0, -2)))
 			}
-			said, err := copied.try(t, pruneAll, strace, "-f", "-o", os.DevNull, "-P", copied.place+path[len(b.place):], "-e", "inject="+call+":error=EIO")
+			output, err := copied.try(t, pruneAll, strace, "-f", "-o", os.DevNull, "-P", copied.place+path[len(b.place):], "-e", "inject="+call+":error=EIO")
 			if err != nil || !triesEachOperation {
-				require.Contains(t, said, "os error 5", "%s of %s", call, path)
+				require.Contains(t, output, "os error 5", "%s of %s", call, path)
 			}
 			require.Subset(t, newBucket(t, copied).names(), kept, "%s of %s", call, path)
 		}
@@ -243,7 +243,7 @@ func TestBackupPaginatesListingsOrReportsError(t *testing.T) {
 	b := backups{place: filepath.Join("testdata", "backup-notes")}.copied(t)
 	// A second timeline gives the top a second page.
 	require.NoError(t, os.CopyFS(b.place, os.DirFS(releasedBackup(t).place)))
-	for _, one := range []struct{ parameter, next, refusal string }{
+	for _, tc := range []struct{ parameter, next, refusal string }{
 		{"continuation-token", "<NextContinuationToken>LAST</NextContinuationToken>", ""},
 		{"marker", "<NextMarker>LAST</NextMarker>", ""},
 		{"marker", "", ""},
@@ -252,11 +252,11 @@ func TestBackupPaginatesListingsOrReportsError(t *testing.T) {
 		{"other", "<NextContinuationToken>LAST</NextContinuationToken>", "the same page"},
 	} {
 		bucket := newBucket(t, b)
-		bucket.pageParameter, bucket.nextPage = one.parameter, func(last string) string { return strings.ReplaceAll(one.next, "LAST", last) }
-		if one.refusal == "" {
-			require.Equal(t, b.must(t, "list"), bucket.serve(t).must(t, "list"), one)
+		bucket.pageParameter, bucket.nextPage = tc.parameter, func(last string) string { return strings.ReplaceAll(tc.next, "LAST", last) }
+		if tc.refusal == "" {
+			require.Equal(t, b.must(t, "list"), bucket.serve(t).must(t, "list"), tc)
 		} else {
-			bucket.serve(t).refuses(t, one.refusal, "list")
+			bucket.serve(t).refuses(t, tc.refusal, "list")
 		}
 	}
 }
@@ -290,35 +290,35 @@ func TestBackupTrustsSelfSignedStoreCertOnlyIfConfigured(t *testing.T) {
 }
 
 func TestBackupVerifySurvivesConcurrentPruneAndCompaction(t *testing.T) {
-	from, b := twoBases(t)
-	args := []string{"verify", "--all", "--endpoints", from.Server.URL()}
-	sound := newBucket(t, b)
-	sound.serve(t).must(t, args[0], args[1:]...)
-	operations := sound.operations()
+	src, b := twoBases(t)
+	args := []string{"verify", "--all", "--endpoints", src.Server.URL()}
+	healthy := newBucket(t, b)
+	healthy.serve(t).must(t, args[0], args[1:]...)
+	operations := healthy.operations()
 	bucket := newBucket(t, b)
-	for at := range operations {
+	for i := range operations {
 		// The first pause is within the listing, and the second one after it.
-		if !triesEachOperation && at != slices.Index(operations, "GET")-1 && at != len(operations)/3 {
+		if !triesEachOperation && i != slices.Index(operations, "GET")-1 && i != len(operations)/3 {
 			continue
 		}
 		paused, resumed := make(chan struct{}), make(chan struct{})
-		bucket = &faultyBucket{objects: bucket.objects, faultAt: at, fault: func(out http.ResponseWriter, request *http.Request, serve serveRequest) {
+		bucket = &faultyBucket{objects: bucket.objects, faultAt: i, fault: func(w http.ResponseWriter, request *http.Request, serve serveRequest) {
 			close(paused)
 			select {
 			case <-resumed:
 			case <-request.Context().Done():
 			}
 			response := serve()
-			sendResponse(out, response.Code, response.Body.Len(), response.Body.Bytes())
+			sendResponse(w, response.Code, response.Body.Len(), response.Body.Bytes())
 		}}
 		remote := bucket.serve(t, "AWS_TIMEOUT=10m")
 		verifying := follow(t, remote.command(append(args, "--from", remote.place)...))
 		select {
 		case <-paused:
 			for round := range 2 {
-				running := remote.started(t, from.Server.URL())
-				compactPhysically(from, remote.reaches(t, from))
-				remote.reaches(t, from)
+				running := remote.started(t, src.Server.URL())
+				compactPhysically(src, remote.reaches(t, src))
+				remote.reaches(t, src)
 				stop(t, running)
 				if round == 0 {
 					remote.must(t, pruneAll[0], pruneAll[1:]...)
@@ -329,25 +329,25 @@ func TestBackupVerifySurvivesConcurrentPruneAndCompaction(t *testing.T) {
 			require.True(t, triesEachOperation, verifying.stderr.String())
 		}
 		<-verifying.done
-		require.Contains(t, verifying.stdout.String(), "the cluster has the same hash", "at %d: %s", at, verifying.stderr.String())
+		require.Contains(t, verifying.stdout.String(), "the cluster has the same hash", "at %d: %s", i, verifying.stderr.String())
 	}
 }
 
 func TestPrefixRestoreRestoresLeasedKeysWithAnyValue(t *testing.T) {
-	onEach(t, func(t *testing.T, from *Case) {
-		b, lease := inFolder(t), from.Grant(0xa1, 600)
+	onEach(t, func(t *testing.T, src *Case) {
+		b, lease := inFolder(t), src.Grant(0xa1, 600)
 		for key, value := range map[string]string{"/services/web/one:80": "", "/services/id": strings.Repeat("\xfe", 16), "/job/a1": "", "/locks/a": ""} {
-			_, err := from.KV.Put(t.Context(), &pb.PutRequest{Key: []byte(key), Value: []byte(value), Lease: lease})
+			_, err := src.KV.Put(t.Context(), &pb.PutRequest{Key: []byte(key), Value: []byte(value), Lease: lease})
 			require.NoError(t, err)
 		}
-		stop(t, b.started(t, from.Server.URL()))
-		deleted, err := from.KV.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("/"), RangeEnd: []byte("0")})
+		stop(t, b.started(t, src.Server.URL()))
+		deleted, err := src.KV.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("/"), RangeEnd: []byte("0")})
 		require.NoError(t, err)
-		b.must(t, "restore", "--revision", fmt.Sprint(deleted.Header.Revision-1), "--endpoints", from.Server.URL(), "--apply", "--prefix", "/")
-		found, err := from.KV.Range(t.Context(), &pb.RangeRequest{Key: []byte("/"), RangeEnd: []byte("0")})
+		b.must(t, "restore", "--revision", fmt.Sprint(deleted.Header.Revision-1), "--endpoints", src.Server.URL(), "--apply", "--prefix", "/")
+		response, err := src.KV.Range(t.Context(), &pb.RangeRequest{Key: []byte("/"), RangeEnd: []byte("0")})
 		require.NoError(t, err)
 		leases := map[string]int64{}
-		for _, kv := range found.Kvs {
+		for _, kv := range response.Kvs {
 			leases[string(kv.Key)] = kv.Lease
 		}
 		require.Equal(t, map[string]int64{"/services/web/one:80": lease, "/services/id": lease}, leases)

@@ -83,8 +83,8 @@ func (c nameCollector) fields(subject, text string) {
 }
 
 // command runs etchedutl with `-w json`. The words of `subject` are its first arguments.
-func (c nameCollector) command(subject string, more ...string) string {
-	stdout, stderr, _ := execute(c.t, "etchedutl", slices.Concat(strings.Fields(subject), more, []string{"-w", "json"})...)
+func (c nameCollector) command(subject string, extra ...string) string {
+	stdout, stderr, _ := execute(c.t, "etchedutl", slices.Concat(strings.Fields(subject), extra, []string{"-w", "json"})...)
 	if stdout == "" {
 		c.t.Logf("%s: %s", subject, stderr)
 	}
@@ -140,24 +140,24 @@ func (c nameCollector) toolFlags(command ...string) {
 
 func (c nameCollector) offlineTools() {
 	dir := c.t.TempDir()
-	at := func(name string) string { return filepath.Join(dir, name) }
-	from := source(c.t)
-	from.Put("a", "1")
-	from.Must("snapshot", "save", at("snapshot"))
-	Seed(from)
-	c.command("migrate --from", from.Server.URL(), "--data-dir", at("copy"))
-	from.Server.Stop(c.t)
-	c.command("snapshot status", at("snapshot"))
-	c.command("migrate --check", "--data-dir", from.Server.DataDir)
-	c.command("migrate --rehearse", at("snapshot"), "--data-dir", from.Server.DataDir, "--work-dir", dir)
-	c.command("migrate --check", "--data-dir", at("copy"))
-	c.command("hashkv", at("copy/member/snap/db"))
-	c.command("recover", from.Server.DataDir, at("missing"))
-	c.command("recover", from.Server.DataDir, "--apply", "--data-dir", at("recovered"))
-	c.command("migrate --to", "etcd", "--data-dir", at("copy"), "--out-dir", at("back"))
-	c.command("migrate --in-place", "--to", "etcd", "--data-dir", at("copy"))
-	execute(c.t, "etchedutl", "cluster", "init", "n1=127.0.0.1", "--dir", at("cluster"))
-	c.command("cluster list", "--dir", at("cluster"))
+	pathOf := func(name string) string { return filepath.Join(dir, name) }
+	src := source(c.t)
+	src.Put("a", "1")
+	src.Must("snapshot", "save", pathOf("snapshot"))
+	Seed(src)
+	c.command("migrate --from", src.Server.URL(), "--data-dir", pathOf("copy"))
+	src.Server.Stop(c.t)
+	c.command("snapshot status", pathOf("snapshot"))
+	c.command("migrate --check", "--data-dir", src.Server.DataDir)
+	c.command("migrate --rehearse", pathOf("snapshot"), "--data-dir", src.Server.DataDir, "--work-dir", dir)
+	c.command("migrate --check", "--data-dir", pathOf("copy"))
+	c.command("hashkv", pathOf("copy/member/snap/db"))
+	c.command("recover", src.Server.DataDir, pathOf("missing"))
+	c.command("recover", src.Server.DataDir, "--apply", "--data-dir", pathOf("recovered"))
+	c.command("migrate --to", "etcd", "--data-dir", pathOf("copy"), "--out-dir", pathOf("back"))
+	c.command("migrate --in-place", "--to", "etcd", "--data-dir", pathOf("copy"))
+	execute(c.t, "etchedutl", "cluster", "init", "n1=127.0.0.1", "--dir", pathOf("cluster"))
+	c.command("cluster list", "--dir", pathOf("cluster"))
 }
 
 // request sends an HTTP request, and returns the body of a successful response.
@@ -191,27 +191,27 @@ func (c nameCollector) runningMember() {
 	if c.has("flag etched --audit-log-outputs") {
 		flags = append(flags, "--audit-log-outputs", audit)
 	}
-	from := sourceOf(c.t, harness.Etched, flags...)
-	Seed(from)
+	src := sourceOf(c.t, harness.Etched, flags...)
+	Seed(src)
 	for _, line := range []string{"user add app:secret", "role add app", "role grant-permission app read a b", "user grant-role app app"} {
-		from.Must(strings.Fields(line)...)
+		src.Must(strings.Fields(line)...)
 	}
-	harness.Call(from.Case, from.KV.Put, &pb.PutRequest{Key: []byte("lock/4d2"), Lease: 0x4d2})
+	harness.Call(src.Case, src.KV.Put, &pb.PutRequest{Key: []byte("lock/4d2"), Lease: 0x4d2})
 	backup := inFolder(c.t)
 	if c.has("command etchedutl backup") {
-		c.backup(from, backup)
+		c.backup(src, backup)
 	}
 	if c.has("command etchedutl console") {
-		c.console(from, backup)
+		c.console(src, backup)
 	}
-	url := from.Server.URL()
+	url := src.Server.URL()
 	for _, route := range []string{"/health", "/version"} {
 		c.fields("GET "+route, c.request("GET", url+route, "", nil))
 	}
 	// The metrics of health checks appear with the first check.
 	c.request("GET", url+"/livez", "", nil)
-	c.fields("GET /members", c.request("GET", "http://"+from.Server.Peer+"/members", "", nil))
-	harness.Call(from.Case, from.Maintenance.Alarm, &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 1, Alarm: pb.AlarmType_CORRUPT})
+	c.fields("GET /members", c.request("GET", "http://"+src.Server.Peer+"/members", "", nil))
+	harness.Call(src.Case, src.Maintenance.Alarm, &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 1, Alarm: pb.AlarmType_CORRUPT})
 	if c.has("command etchedutl status") {
 		// On a busy machine, the observation can end before the member has answered.
 		harness.Within(c.t, patience, "a finding", func() bool {
@@ -219,24 +219,24 @@ func (c nameCollector) runningMember() {
 		})
 	}
 	c.metrics("server", url)
-	from.Server.Stop(c.t)
+	src.Server.Stop(c.t)
 	lines, _ := os.ReadFile(audit)
 	c.fields("audit log", string(lines))
 	if c.has("flag etchedutl recover --from") {
-		c.command("recover", from.Server.DataDir, "--from", backup.place)
+		c.command("recover", src.Server.DataDir, "--from", backup.place)
 	}
 }
 
-func (c nameCollector) backup(from *Case, backup backups) {
-	url, address := from.Server.URL(), harness.FreePort(c.t)
+func (c nameCollector) backup(src *Case, backup backups) {
+	url, address := src.Server.URL(), harness.FreePort(c.t)
 	var flags []string
 	if c.has("flag etchedutl backup run --metrics-addr") {
 		flags = []string{"--metrics-addr", "http://" + address}
 	}
 	running := backup.run(c.t, url, flags...)
-	first := strconv.FormatInt(backup.reaches(c.t, from), 10)
-	from.Delete("fig")
-	backup.stores(c.t, from.Put("apple", "changed").Header.Revision)
+	first := strconv.FormatInt(backup.reaches(c.t, src), 10)
+	src.Delete("fig")
+	backup.stores(c.t, src.Put("apple", "changed").Header.Revision)
 	if flags != nil {
 		c.metrics("backup", "http://"+address)
 	}
@@ -278,8 +278,8 @@ var consoleRequests = [][2]string{
 	{"change", `{"key":"bmV3","seen":0,"to":{"text":"1"}}`},
 }
 
-func (c nameCollector) console(from *Case, backup backups) {
-	command := exec.Command(harness.Binary("etchedutl"), "console", "--endpoints", from.Server.URL())
+func (c nameCollector) console(src *Case, backup backups) {
+	command := exec.Command(harness.Binary("etchedutl"), "console", "--endpoints", src.Server.URL())
 	if c.has("flag etchedutl console --write") {
 		command.Args = append(command.Args, "--write")
 	}
@@ -332,8 +332,8 @@ func (c nameCollector) proxyMetrics() {
 	if !c.has("flag etched grpc-proxy start --listen-addr") {
 		return
 	}
-	from, address := source(c.t), harness.FreePort(c.t)
-	command := exec.Command(harness.Binary("etched"), "grpc-proxy", "start", "--endpoints", from.Server.Client, "--listen-addr", address,
+	src, address := source(c.t), harness.FreePort(c.t)
+	command := exec.Command(harness.Binary("etched"), "grpc-proxy", "start", "--endpoints", src.Server.Client, "--listen-addr", address,
 		"--advertise-client-url", address, "--data-dir", c.t.TempDir())
 	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	follow(c.t, command)

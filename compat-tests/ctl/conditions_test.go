@@ -20,26 +20,26 @@ var serverCrates = regexp.MustCompile(`^(api|apply|audit|authentication|cluster|
 type definedCondition struct{ name, severity, manual string }
 
 func definedConditions(t *testing.T) map[string]definedCondition {
-	all := map[string]definedCondition{}
+	conditions := map[string]definedCondition{}
 	rows := regexp.MustCompile(`(\w+) = "([a-z-]+)", (\w+), \w+, "(.*)";`)
 	for _, row := range rows.FindAllStringSubmatch(fileText(t, repositoryRoot, "crates/exposition/src/condition.rs"), -1) {
-		all[row[2]] = definedCondition{row[1], row[3], row[4]}
+		conditions[row[2]] = definedCondition{row[1], row[3], row[4]}
 	}
-	require.NotEmpty(t, all)
-	return all
+	require.NotEmpty(t, conditions)
+	return conditions
 }
 
 // documentedFindings returns the heading above each ID.
 func documentedFindings(t *testing.T, root string) map[string]string {
-	all := map[string]string{}
+	headings := map[string]string{}
 	for _, section := range strings.Split(fileText(t, root, "docs/STATUS.md"), "\n##") {
 		if heading, body, _ := strings.Cut(section, "\n"); strings.Contains(body, "| ID | Cause |") {
 			for _, id := range submatches("(?m)^\\| `([a-z-]+)` \\|", body) {
-				all[id] = heading
+				headings[id] = heading
 			}
 		}
 	}
-	return all
+	return headings
 }
 
 func TestEveryConditionHasRuleAndManualSection(t *testing.T) {
@@ -60,22 +60,22 @@ func TestEveryConditionHasRuleAndManualSection(t *testing.T) {
 }
 
 func warningsAndAlerts(t *testing.T) nameSet {
-	all := nameSet{}
+	names := nameSet{}
 	for _, s := range sourceTexts(t, repositoryRoot) {
 		if serverCrates.MatchString(s.file) && (s.level == "warn" || s.level == "error") {
 			if s.text == "{}" {
 				s.text = "any message of " + s.file
 			}
-			all.add("log", s.text)
+			names.add("log", s.text)
 		}
 	}
 	etcd, err := exec.Command("go", "list", "-m", "-f", "{{.Dir}}", "go.etcd.io/etcd/v3").Output()
 	require.NoError(t, err)
 	mixin := fileText(t, strings.TrimSpace(string(etcd)), "contrib/mixin/alerts/alerts.libsonnet")
 	for _, name := range submatches(`\balert: '?(\w+)`, mixin+fileText(t, repositoryRoot, "packaging/monitoring/alerts.yaml")) {
-		all.add("alert", name)
+		names.add("alert", name)
 	}
-	return all
+	return names
 }
 
 func TestEveryWarningAndAlertMapsToConditionOrIsExempt(t *testing.T) {

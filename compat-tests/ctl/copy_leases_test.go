@@ -22,9 +22,9 @@ import (
 	"etched.local/compat-tests/support/harness"
 )
 
-// intercepted returns the address of a gRPC proxy for a server. Before the proxy forwards a call, it runs `before` with
-// the name of the method, and the number of its calls so far, starting at 1.
-func intercepted(t *testing.T, server *harness.Server, before func(method string, count int)) string {
+// startInterceptingProxy returns the address of a gRPC proxy for a server. Before the proxy forwards a call, it runs
+// `before` with the name of the method, and the number of its calls so far, starting at 1.
+func startInterceptingProxy(t *testing.T, server *harness.Server, before func(method string, count int)) string {
 	t.Helper()
 	upstream := server.Dial(t)
 	var mu sync.Mutex
@@ -68,7 +68,7 @@ func intercepted(t *testing.T, server *harness.Server, before func(method string
 func storedLeases(t *testing.T, data string) map[int64]int64 {
 	t.Helper()
 	out := filepath.Join(t.TempDir(), "etcd")
-	etchedutlSays(t, "migrate", "--to", "etcd", "--data-dir", data, "--out-dir", out)
+	etchedutlOutput(t, "migrate", "--to", "etcd", "--data-dir", data, "--out-dir", out)
 	database, err := bolt.Open(filepath.Join(out, "member/snap/db"), 0o600, &bolt.Options{ReadOnly: true})
 	require.NoError(t, err)
 	defer database.Close()
@@ -89,22 +89,22 @@ func TestLiveCopyDoesNotReviveLeasesRevokedAtTheEnd(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	const kept, shortLived, revokedAfterItsTTLWasRead, revokedAfterTheLastChange, grantedLate = 1, 2, 3, 4, 5
-	from, out := source(t), filepath.Join(t.TempDir(), "out")
+	src, out := source(t), filepath.Join(t.TempDir(), "out")
 	grant := func(id int64) {
-		_, err := from.Lease.LeaseGrant(t.Context(), &pb.LeaseGrantRequest{ID: id, TTL: 600})
+		_, err := src.Lease.LeaseGrant(t.Context(), &pb.LeaseGrantRequest{ID: id, TTL: 600})
 		assert.NoError(t, err)
-		_, err = from.KV.Put(t.Context(), &pb.PutRequest{Key: fmt.Append(nil, "lock/", id), Lease: id})
+		_, err = src.KV.Put(t.Context(), &pb.PutRequest{Key: fmt.Append(nil, "lock/", id), Lease: id})
 		assert.NoError(t, err)
 	}
 	revoke := func(id int64) {
-		_, err := from.Lease.LeaseRevoke(t.Context(), &pb.LeaseRevokeRequest{ID: id})
+		_, err := src.Lease.LeaseRevoke(t.Context(), &pb.LeaseRevokeRequest{ID: id})
 		assert.NoError(t, err)
 	}
 	grant(kept)
 	grant(revokedAfterItsTTLWasRead)
 	grant(revokedAfterTheLastChange)
 	lists, hasCaughtUp := 0, false
-	proxy := intercepted(t, from.Server, func(method string, count int) {
+	proxy := startInterceptingProxy(t, src.Server, func(method string, count int) {
 		if method == "LeaseLeases" {
 			lists = count
 		}

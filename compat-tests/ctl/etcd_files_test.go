@@ -15,15 +15,15 @@ import (
 // withFreePages fills a server so that it has history, a compaction, a lease and free pages.
 func withFreePages(t *testing.T, kind harness.Kind) *Case {
 	t.Helper()
-	from := sourceOf(t, kind)
-	Seed(from)
-	from.Put("large", strings.Repeat("x", 1<<20))
-	from.Delete("large")
-	revision := from.Put("fig", "again").Header.Revision
-	harness.Call(from.Case, from.KV.Compact, &pb.CompactionRequest{Revision: revision, Physical: true})
-	from.Delete("date")
-	from.Put("last", "1")
-	return from
+	src := sourceOf(t, kind)
+	Seed(src)
+	src.Put("large", strings.Repeat("x", 1<<20))
+	src.Delete("large")
+	revision := src.Put("fig", "again").Header.Revision
+	harness.Call(src.Case, src.KV.Compact, &pb.CompactionRequest{Revision: revision, Physical: true})
+	src.Delete("date")
+	src.Put("last", "1")
+	return src
 }
 
 // sameAsEtcdutl runs both tools, each on a copy of its own, because etcdutl writes to the file that it hashes.
@@ -38,12 +38,12 @@ func sameAsEtcdutl(t *testing.T, file string, command ...string) {
 
 func TestEtcdSnapshotsAndDatabasesAreReadLikeEtcdutl(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd34, etcd35, harness.Etcd, harness.Etched}, func(t *testing.T, kind harness.Kind) {
-		from, snapshot := withFreePages(t, kind), filepath.Join(t.TempDir(), "snapshot")
-		from.Must("snapshot", "save", snapshot)
-		from.Server.Stop(t)
+		src, snapshot := withFreePages(t, kind), filepath.Join(t.TempDir(), "snapshot")
+		src.Must("snapshot", "save", snapshot)
+		src.Server.Stop(t)
 		files := []string{snapshot}
 		if kind != harness.Etched {
-			files = append(files, filepath.Join(from.Server.DataDir, "member/snap/db"))
+			files = append(files, filepath.Join(src.Server.DataDir, "member/snap/db"))
 		}
 		for _, file := range files {
 			// The compaction is at revision 12, and the last write at 14.
@@ -53,10 +53,10 @@ func TestEtcdSnapshotsAndDatabasesAreReadLikeEtcdutl(t *testing.T) {
 			sameAsEtcdutl(t, file, "snapshot", "status")
 			before, err := os.ReadFile(file)
 			require.NoError(t, err)
-			hash := etchedutlSays(t, "hashkv", file)
+			hash := etchedutlOutput(t, "hashkv", file)
 			restored := filepath.Join(t.TempDir(), "data")
-			etchedutlSays(t, "snapshot", "restore", file, "--skip-hash-check", "--data-dir", restored)
-			require.Equal(t, hash, etchedutlSays(t, "hashkv", filepath.Join(restored, "member/snap/db")))
+			etchedutlOutput(t, "snapshot", "restore", file, "--skip-hash-check", "--data-dir", restored)
+			require.Equal(t, hash, etchedutlOutput(t, "hashkv", filepath.Join(restored, "member/snap/db")))
 			after, err := os.ReadFile(file)
 			require.NoError(t, err)
 			require.True(t, string(before) == string(after), "the file has changed")
@@ -66,26 +66,26 @@ func TestEtcdSnapshotsAndDatabasesAreReadLikeEtcdutl(t *testing.T) {
 
 func TestDefragOfEtcdDataDirRequiresStoppedEtcd(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd34, etcd35, harness.Etcd}, func(t *testing.T, kind harness.Kind) {
-		from := withFreePages(t, kind)
-		data := from.Server.DataDir
+		src := withFreePages(t, kind)
+		data := src.Server.DataDir
 		store := filepath.Join(data, "member/snap/db")
 		for _, command := range [][]string{{"defrag", "--data-dir", data}, {"hashkv", store}} {
 			_, stderr, code := execute(t, "etchedutl", append(command, "--timeout=1ms")...)
 			require.Equal(t, 1, code)
 			require.Contains(t, stderr, "in use by another process")
 		}
-		from.Server.Stop(t)
+		src.Server.Stop(t)
 		require.NoError(t, os.Chmod(store, 0o660))
 		// The hash of the status covers all buckets.
-		hash := func() string { return strings.Split(etchedutlSays(t, "snapshot", "status", store), ",")[0] }
+		hash := func() string { return strings.Split(etchedutlOutput(t, "snapshot", "status", store), ",")[0] }
 		before := hash()
-		etchedutlSays(t, "defrag", "--data-dir", data)
+		etchedutlOutput(t, "defrag", "--data-dir", data)
 		require.Equal(t, before, hash())
 		info, err := os.Stat(store)
 		require.NoError(t, err)
 		require.Less(t, info.Size(), int64(1<<19))
 		require.Equal(t, os.FileMode(0o660), info.Mode())
-		from.Server.Restart(t)
-		require.EqualValues(t, 15, caseOn(t, from.Server).Put("after", "1").Header.Revision)
+		src.Server.Restart(t)
+		require.EqualValues(t, 15, caseOn(t, src.Server).Put("after", "1").Header.Revision)
 	})
 }

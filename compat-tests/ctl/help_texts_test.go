@@ -58,12 +58,12 @@ func TestHelpTextsAreNotCopiedFromEtcd(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	etcdctl, _, _ := execute(t, "etcdctl", "options")
-	theirs := descriptions(allHelp(t, harness.Etcd) + etcdctl)
-	ours := descriptions(allHelp(t, harness.Etched))
-	require.Greater(t, len(theirs), 250, "the layout of etcd's help has changed")
-	require.Greater(t, len(ours), 250, "the layout of etched's help has changed")
-	for text := range ours {
-		if theirs[text] {
+	etcdTexts := descriptions(allHelp(t, harness.Etcd) + etcdctl)
+	etchedTexts := descriptions(allHelp(t, harness.Etched))
+	require.Greater(t, len(etcdTexts), 250, "the layout of etcd's help has changed")
+	require.Greater(t, len(etchedTexts), 250, "the layout of etched's help has changed")
+	for text := range etchedTexts {
+		if etcdTexts[text] {
 			t.Errorf("this help text is also etcd's; write a new one: %s", text)
 		}
 	}

@@ -21,18 +21,18 @@ import (
 	"etched.local/compat-tests/support/harness"
 )
 
-// mixture is a populated cluster of etched and etcd. The user alice may only use the key `hers`.
-func mixture(t *testing.T, kind harness.Kind) (members []*harness.Server, own, old *Case) {
+// startMixedCluster starts a populated cluster of etched and etcd. The user alice may only use the key `hers`.
+func startMixedCluster(t *testing.T, kind harness.Kind) (members []*harness.Server, etchedMember, etcdMember *Case) {
 	t.Helper()
 	// A pause of some seconds must cause no election. The first one comes early.
 	members = harness.StartCluster(t, []harness.Kind{harness.Etched, kind}, "--bcrypt-cost=4", "--election-timeout=4000").Members
 	awaitClusterVersion(t, members, kind)
-	own, old = caseOn(t, members[0]), caseOn(t, members[1])
+	etchedMember, etcdMember = caseOn(t, members[0]), caseOn(t, members[1])
 	for _, line := range []string{"user add alice:secret", "role add her", "role grant-permission her readwrite hers", "user grant-role alice her"} {
-		own.Must(strings.Fields(line)...)
+		etchedMember.Must(strings.Fields(line)...)
 	}
-	populate(own)
-	return members, own, old
+	populate(etchedMember)
+	return members, etchedMember, etcdMember
 }
 
 func (c *Case) as(user string) context.Context {
@@ -52,8 +52,8 @@ var deleteAll = &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
 
 func TestRequestRejectedByEtchedIsNotAppliedByOlderMember(t *testing.T) {
 	eachRelease(t, older, func(t *testing.T, kind harness.Kind) {
-		members, own, old := mixture(t, kind)
-		never := []*pb.Compare{{Key: []byte("hers"), Result: pb.Compare_LESS}}
+		members, etchedMember, etcdMember := startMixedCluster(t, kind)
+		alwaysFalse := []*pb.Compare{{Key: []byte("hers"), Result: pb.Compare_LESS}}
 		for _, row := range []struct {
 			key      string
 			revision int64
@@ -63,61 +63,61 @@ func TestRequestRejectedByEtchedIsNotAppliedByOlderMember(t *testing.T) {
 				{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("hers")}}},
 				{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte(row.key), Revision: row.revision}}},
 			}
-			for _, txn := range []*pb.TxnRequest{{Success: ops}, {Compare: never, Failure: ops}} {
-				answer, err := own.KV.Txn(own.as("alice"), txn)
+			for _, txn := range []*pb.TxnRequest{{Success: ops}, {Compare: alwaysFalse, Failure: ops}} {
+				response, err := etchedMember.KV.Txn(etchedMember.as("alice"), txn)
 				if row.refusal == "" {
-					require.Len(t, answer.GetResponses(), 2, err)
+					require.Len(t, response.GetResponses(), 2, err)
 				} else {
 					require.ErrorContains(t, err, row.refusal)
 				}
 			}
 			if row.key == "hers" {
-				answer, err := own.KV.Txn(own.as("alice"), &pb.TxnRequest{Success: ops[:1], Failure: ops})
-				require.Len(t, answer.GetResponses(), 1, "a read in the other branch does not count: %v", err)
+				response, err := etchedMember.KV.Txn(etchedMember.as("alice"), &pb.TxnRequest{Success: ops[:1], Failure: ops})
+				require.Len(t, response.GetResponses(), 1, "a read in the other branch does not count: %v", err)
 			}
-			allHold(t, members, holdings(t, own.Server))
+			requireAllHaveState(t, members, storedState(t, etchedMember.Server))
 		}
-		require.NotContains(t, own.Server.Log(), "comparing hashes")
+		require.NotContains(t, etchedMember.Server.Log(), "comparing hashes")
 		// All members refuse this one, but etched cannot know that.
-		_, err := old.KV.Txn(old.as("alice"), &pb.TxnRequest{Success: []*pb.RequestOp{
+		_, err := etcdMember.KV.Txn(etcdMember.as("alice"), &pb.TxnRequest{Success: []*pb.RequestOp{
 			{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: deleteAll}}}})
 		require.ErrorContains(t, err, "permission denied")
-		harness.Within(t, 2*time.Minute, "a comparison", func() bool { return strings.Contains(own.Server.Log(), "finished peer corruption check") })
-		require.Empty(t, own.Must(asRoot, "alarm", "list"))
+		harness.Within(t, 2*time.Minute, "a comparison", func() bool { return strings.Contains(etchedMember.Server.Log(), "finished peer corruption check") })
+		require.Empty(t, etchedMember.Must(asRoot, "alarm", "list"))
 
-		own.raiseNoSpace()
-		_, err = own.KV.DeleteRange(own.as("alice"), deleteAll)
+		etchedMember.raiseNoSpace()
+		_, err = etchedMember.KV.DeleteRange(etchedMember.as("alice"), deleteAll)
 		require.ErrorContains(t, err, "permission denied")
-		_, err = own.Lease.LeaseRevoke(own.as("alice"), &pb.LeaseRevokeRequest{ID: 0x4d2})
+		_, err = etchedMember.Lease.LeaseRevoke(etchedMember.as("alice"), &pb.LeaseRevokeRequest{ID: 0x4d2})
 		require.ErrorContains(t, err, "permission denied")
-		_, err = pb.NewAuthClient(own.Conn).UserDelete(own.Context(), &pb.AuthUserDeleteRequest{Name: "alice"})
+		_, err = pb.NewAuthClient(etchedMember.Conn).UserDelete(etchedMember.Context(), &pb.AuthUserDeleteRequest{Name: "alice"})
 		require.ErrorContains(t, err, "user name is empty")
-		require.Equal(t, "1\n", own.Must("--user=alice:secret", "del", "hers"))
-		allHold(t, members, holdings(t, own.Server))
+		require.Equal(t, "1\n", etchedMember.Must("--user=alice:secret", "del", "hers"))
+		requireAllHaveState(t, members, storedState(t, etchedMember.Server))
 	})
 }
 
 func TestCorruptAlarmIsRaisedWhenEtcd35SkipsPermissionCheck(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
-		_, own, old := mixture(t, kind)
-		own.raiseNoSpace()
+		_, etchedMember, etcdMember := startMixedCluster(t, kind)
+		etchedMember.raiseNoSpace()
 		// An entry of its own shows that this member has applied all earlier ones.
-		old.Must(asRoot, "alarm", "list")
-		_, err := old.KV.DeleteRange(old.as("alice"), deleteAll)
+		etcdMember.Must(asRoot, "alarm", "list")
+		_, err := etcdMember.KV.DeleteRange(etcdMember.as("alice"), deleteAll)
 		require.NoError(t, err, "etcd 3.5 checks no permissions during an alarm")
-		harness.Within(t, 2*time.Minute, "the alarm", func() bool { return strings.Contains(own.Server.Log(), "CORRUPT") })
+		harness.Within(t, 2*time.Minute, "the alarm", func() bool { return strings.Contains(etchedMember.Server.Log(), "CORRUPT") })
 	})
 }
 
 func TestErrorIsLoggedWhenEtcd35ChangesUsersWithoutPermission(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
-		_, own, old := mixture(t, kind)
-		old.raiseNoSpace()
-		require.NotContains(t, own.Server.Log(), "refused a change of users")
-		_, err := pb.NewAuthClient(old.Conn).UserDelete(old.Context(), &pb.AuthUserDeleteRequest{Name: "alice"})
+		_, etchedMember, etcdMember := startMixedCluster(t, kind)
+		etcdMember.raiseNoSpace()
+		require.NotContains(t, etchedMember.Server.Log(), "refused a change of users")
+		_, err := pb.NewAuthClient(etcdMember.Conn).UserDelete(etcdMember.Context(), &pb.AuthUserDeleteRequest{Name: "alice"})
 		require.NoError(t, err)
 		harness.Within(t, time.Minute, "an error in the log", func() bool {
-			return strings.Contains(own.Server.Log(), "refused a change of users")
+			return strings.Contains(etchedMember.Server.Log(), "refused a change of users")
 		})
 	})
 }
@@ -125,14 +125,14 @@ func TestErrorIsLoggedWhenEtcd35ChangesUsersWithoutPermission(t *testing.T) {
 // Some protobuf libraries send fields that are empty. etcd never has those in its log.
 func TestExplicitEmptyRangeEndDeletesOneKeyOnOlderMember(t *testing.T) {
 	eachRelease(t, older, func(t *testing.T, kind harness.Kind) {
-		members, own, _ := mixture(t, kind)
+		members, etchedMember, _ := startMixedCluster(t, kind)
 		deletion := &pb.DeleteRangeRequest{Key: []byte("hers")}
 		// Field 2, with no bytes.
 		deletion.ProtoReflect().SetUnknown([]byte{0x12, 0})
-		own.Must(asRoot, "put", "his", "stays")
-		_, err := own.KV.DeleteRange(own.as("alice"), deletion)
+		etchedMember.Must(asRoot, "put", "his", "stays")
+		_, err := etchedMember.KV.DeleteRange(etchedMember.as("alice"), deletion)
 		require.NoError(t, err)
-		_, err = own.KV.Txn(own.as("alice"), &pb.TxnRequest{Success: []*pb.RequestOp{
+		_, err = etchedMember.KV.Txn(etchedMember.as("alice"), &pb.TxnRequest{Success: []*pb.RequestOp{
 			{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: deletion}}}})
 		require.NoError(t, err)
 		for _, s := range members {
@@ -144,42 +144,42 @@ func TestExplicitEmptyRangeEndDeletesOneKeyOnOlderMember(t *testing.T) {
 func TestV2WriteStopsNeitherEtchedNorRollback(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
 		cluster := harness.PrepareCluster(t, []harness.Kind{kind, harness.Etched}, "--election-timeout=4000")
-		old, own := cluster.Members[0], cluster.Members[1]
-		old.SetEnv("ETCD_ENABLE_V2=true")
+		etcdMember, etchedMember := cluster.Members[0], cluster.Members[1]
+		etcdMember.SetEnv("ETCD_ENABLE_V2=true")
 		cluster.Begin(t)
 		awaitClusterVersion(t, cluster.Members, kind)
 		snapshot, settings := filepath.Join(t.TempDir(), "snapshot"), filepath.Join(t.TempDir(), "settings")
-		caseOn(t, old).Must("snapshot", "save", snapshot)
-		answer, err := http.PostForm(old.URL()+"/v2/keys/net?value=x", nil)
+		caseOn(t, etcdMember).Must("snapshot", "save", snapshot)
+		response, err := http.PostForm(etcdMember.URL()+"/v2/keys/net?value=x", nil)
 		require.NoError(t, err)
-		answer.Body.Close()
-		harness.Eventually(t, "an error in the log", func() bool { return strings.Contains(own.Log(), "skipped a write of the v2 API") })
-		caseOn(t, own).Put("a", "1")
-		own.Kill()
-		handBack(t, own, kind)
-		own.Restart(t)
-		require.Equal(t, "a\n1\n", caseOn(t, own).Must("get", "a"))
+		response.Body.Close()
+		harness.Eventually(t, "an error in the log", func() bool { return strings.Contains(etchedMember.Log(), "skipped a write of the v2 API") })
+		caseOn(t, etchedMember).Put("a", "1")
+		etchedMember.Kill()
+		migrateBack(t, etchedMember, kind)
+		etchedMember.Restart(t)
+		require.Equal(t, "a\n1\n", caseOn(t, etchedMember).Must("get", "a"))
 
-		old.Stop(t)
-		require.NoError(t, os.WriteFile(filepath.Join(old.DataDir, "member", "drop-v2-data"), nil, 0o600))
-		for code, words := range []string{"add to FILE: feature-gates: HoldClusterVersion", "turn off enable-v2"} {
+		etcdMember.Stop(t)
+		require.NoError(t, os.WriteFile(filepath.Join(etcdMember.DataDir, "member", "drop-v2-data"), nil, 0o600))
+		for code, message := range []string{"add to FILE: feature-gates: HoldClusterVersion", "turn off enable-v2"} {
 			require.NoError(t, os.WriteFile(settings, fmt.Append(nil, "enable-v2: ", code == 1), 0o600))
-			require.Contains(t, rehearsed(t, code, snapshot, old.DataDir, "--settings", settings), words)
+			require.Contains(t, rehearse(t, code, snapshot, etcdMember.DataDir, "--settings", settings), message)
 		}
 	})
 }
 
 func TestClusterVersion35AllowsOneLearnerAndNoDowngrade(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
-		from := sourceOf(t, kind)
-		awaitClusterVersion(t, []*harness.Server{from.Server}, kind)
-		from.Server.Stop(t)
-		own := etched(t, "--data-dir", from.Server.DataDir, "--feature-gates=HoldClusterVersion=true", "--max-learners=2")
-		own.Must("member", "add", "x", "--learner", "--peer-urls=http://"+harness.FreePort(t))
-		_, said, _ := own.Execute("", "member", "add", "y", "--learner", "--peer-urls=http://"+harness.FreePort(t))
-		require.Contains(t, said, "too many learner")
-		_, said, _ = own.Execute("", "downgrade", "enable", "3.4")
-		require.Contains(t, said, "invalid downgrade target")
+		src := sourceOf(t, kind)
+		awaitClusterVersion(t, []*harness.Server{src.Server}, kind)
+		src.Server.Stop(t)
+		etchedMember := etched(t, "--data-dir", src.Server.DataDir, "--feature-gates=HoldClusterVersion=true", "--max-learners=2")
+		etchedMember.Must("member", "add", "x", "--learner", "--peer-urls=http://"+harness.FreePort(t))
+		_, output, _ := etchedMember.Execute("", "member", "add", "y", "--learner", "--peer-urls=http://"+harness.FreePort(t))
+		require.Contains(t, output, "too many learner")
+		_, output, _ = etchedMember.Execute("", "downgrade", "enable", "3.4")
+		require.Contains(t, output, "invalid downgrade target")
 	})
 }
 
@@ -191,11 +191,11 @@ func TestConversionIsRejectedWithUnsafeEtcdPeer(t *testing.T) {
 		listener, err := net.Listen("tcp", "127.0.0.1:0")
 		require.NoError(t, err)
 		routes := http.NewServeMux()
-		routes.HandleFunc("/version", func(out http.ResponseWriter, _ *http.Request) {
+		routes.HandleFunc("/version", func(w http.ResponseWriter, _ *http.Request) {
 			if release.Load() == "" {
 				panic(http.ErrAbortHandler)
 			}
-			fmt.Fprintf(out, `{"etcdserver":%q,"etcdcluster":"3.5.0"}`, release.Load())
+			fmt.Fprintf(w, `{"etcdserver":%q,"etcdcluster":"3.5.0"}`, release.Load())
 		})
 		go func() { _ = http.Serve(listener, routes) }()
 		defer listener.Close()
@@ -236,26 +236,26 @@ func TestJoinIsRejectedWithUnsafeEtcdPeer(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
 		cluster := harness.StartCluster(t, []harness.Kind{kind})
 		awaitClusterVersion(t, cluster.Members, kind)
-		own := cluster.Prepare(t, harness.Etched)
-		caseOn(t, cluster.Members[0]).Must("member", "add", own.Name(), "--learner", "--peer-urls="+own.PeerURL())
-		initial := "--initial-cluster=" + cluster.Initial() + "," + own.Name() + "=" + own.PeerURL()
-		require.Contains(t, own.Refused(t, initial, "--initial-cluster-state=existing", "--max-learners=2"), "exactly one learner")
-		cluster.Join(t, own)
+		etchedMember := cluster.Prepare(t, harness.Etched)
+		caseOn(t, cluster.Members[0]).Must("member", "add", etchedMember.Name(), "--learner", "--peer-urls="+etchedMember.PeerURL())
+		initial := "--initial-cluster=" + cluster.Initial() + "," + etchedMember.Name() + "=" + etchedMember.PeerURL()
+		require.Contains(t, etchedMember.Refused(t, initial, "--initial-cluster-state=existing", "--max-learners=2"), "exactly one learner")
+		cluster.Join(t, etchedMember)
 	})
 }
 
 func TestInPlaceConversionResumesAfterAnyStep(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd36}, func(t *testing.T, kind harness.Kind) {
-		own := etched(t)
-		own.Put("a", "1")
-		own.Must("member", "add", "y", "--learner", "--peer-urls=http://"+harness.FreePort(t))
-		data := own.Server.DataDir
+		etchedMember := etched(t)
+		etchedMember.Put("a", "1")
+		etchedMember.Must("member", "add", "y", "--learner", "--peer-urls=http://"+harness.FreePort(t))
+		data := etchedMember.Server.DataDir
 		command := []string{"migrate", "--to", string(kind), "--in-place", "--data-dir", data}
 		for _, refusal := range []string{"in use", "Stop ALL members"} {
-			_, said, code := execute(t, "etchedutl", command...)
+			_, output, code := execute(t, "etchedutl", command...)
 			require.NotZero(t, code)
-			require.Contains(t, said, refusal)
-			own.Server.Stop(t)
+			require.Contains(t, output, refusal)
+			etchedMember.Server.Stop(t)
 		}
 		// Each list of renames makes the state that a killed command leaves.
 		for _, renames := range [][][2]string{
@@ -267,9 +267,9 @@ func TestInPlaceConversionResumesAfterAnyStep(t *testing.T) {
 			for _, names := range renames {
 				require.NoError(t, os.Rename(filepath.Join(data, names[0]), filepath.Join(data, names[1])))
 			}
-			require.Contains(t, etchedutlSays(t, append(command, "--all-stopped")...), "now is a data directory of etcd-3.6")
+			require.Contains(t, etchedutlOutput(t, append(command, "--all-stopped")...), "now is a data directory of etcd-3.6")
 		}
-		require.Contains(t, etchedutlSays(t, command...), "nothing has changed")
+		require.Contains(t, etchedutlOutput(t, command...), "nothing has changed")
 		require.Equal(t, "a\n1\n", sourceOf(t, kind, "--data-dir", data).Must("get", "a"))
 	})
 }

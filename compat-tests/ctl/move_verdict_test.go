@@ -16,7 +16,7 @@ import (
 func TestMigrateRehearseAndCheckPassOnlyIfStartWorks(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd3516}, func(t *testing.T, kind harness.Kind) {
 		// The check waits longer for a response if the election timeout is longer.
-		const patient = "--election-timeout=5000"
+		const longElectionTimeout = "--election-timeout=5000"
 		members := harness.StartCluster(t, []harness.Kind{kind, kind}, "--peer-auto-tls", "--bcrypt-cost=4").Members
 		awaitClusterVersion(t, members, etcd35)
 		s, snapshot, unit := members[0], filepath.Join(t.TempDir(), "snapshot"), filepath.Join(t.TempDir(), "etcd.service")
@@ -32,26 +32,26 @@ func TestMigrateRehearseAndCheckPassOnlyIfStartWorks(t *testing.T) {
 		}
 		before := sums(t, s.DataDir)
 		const reason = "member m1 runs etcd 3.5.16, which applies transactions without permission"
-		require.Contains(t, check(1, "--peer-auto-tls", patient), reason)
-		require.Regexp(t, "(?s)before 3.5.30.*then stop all members", rehearsed(t, 0, snapshot, s.DataDir, "--settings", unit))
+		require.Contains(t, check(1, "--peer-auto-tls", longElectionTimeout), reason)
+		require.Regexp(t, "(?s)before 3.5.30.*then stop all members", rehearse(t, 0, snapshot, s.DataDir, "--settings", unit))
 		checked(t, s.DataDir, "could not be queried", "before 3.5.30", "add --settings")
 		s.Kind = harness.Etched
-		require.Contains(t, s.Refused(t, patient), reason)
+		require.Contains(t, s.Refused(t, longElectionTimeout), reason)
 		unchanged(t, s.DataDir, before)
 
 		members[1].Kill()
-		for flag, words := range map[string]string{
+		for flag, message := range map[string]string{
 			"--enable-v2":                            "does not serve the v2 API",
 			"--peer-auto-tls=false":                  "KeyFile and CertFile are not presented",
 			"--log-outputs=" + unit + ".missing/log": unit + ".missing",
 		} {
-			require.Contains(t, check(1, "--peer-auto-tls", "--listen-peer-urls="+s.PeerURL(), flag), words)
-			require.Contains(t, rehearsed(t, 1, snapshot, s.DataDir, "--settings", unit), words)
-			require.Contains(t, s.Refused(t, flag), words)
+			require.Contains(t, check(1, "--peer-auto-tls", "--listen-peer-urls="+s.PeerURL(), flag), message)
+			require.Contains(t, rehearse(t, 1, snapshot, s.DataDir, "--settings", unit), message)
+			require.Contains(t, s.Refused(t, flag), message)
 		}
 		require.Contains(t, check(0, "--peer-auto-tls", "--data-dir="+t.TempDir()), "WARNING: the settings specify")
 		require.Contains(t, check(0, "--peer-auto-tls", "\nEnvironmentFile=-"+unit+".missing"), unit+".missing")
 		require.NotContains(t, check(0, "--peer-auto-tls"), "WARNING")
-		becomeEtched(t, members)
+		switchToEtched(t, members)
 	})
 }

@@ -18,22 +18,22 @@ import (
 // rehearsalInputs are a snapshot, and the directory of the same server after more writes.
 func rehearsalInputs(t *testing.T, kind harness.Kind) (snapshot, data string) {
 	t.Helper()
-	from, snapshot := sourceOf(t, kind, "--snapshot-count=10"), filepath.Join(t.TempDir(), "snapshot")
-	from.Put("first", "1")
-	from.Must("snapshot", "save", snapshot)
-	from.Put("planted", "private value")
-	populate(from)
-	from.Server.Stop(t)
-	return snapshot, from.Server.DataDir
+	src, snapshot := sourceOf(t, kind, "--snapshot-count=10"), filepath.Join(t.TempDir(), "snapshot")
+	src.Put("first", "1")
+	src.Must("snapshot", "save", snapshot)
+	src.Put("planted", "private value")
+	populate(src)
+	src.Server.Stop(t)
+	return snapshot, src.Server.DataDir
 }
 
-// rehearsed expects this exit code, and returns the report. No temporary file stays.
-func rehearsed(t *testing.T, want int, snapshot, data string, more ...string) string {
+// rehearse expects this exit code, and returns the report. No temporary file stays.
+func rehearse(t *testing.T, want int, snapshot, data string, extra ...string) string {
 	t.Helper()
-	work := t.TempDir()
-	stdout, stderr, code := execute(t, "etchedutl", append([]string{"migrate", "--rehearse", snapshot, "--data-dir", data, "--work-dir", work}, more...)...)
+	workDir := t.TempDir()
+	stdout, stderr, code := execute(t, "etchedutl", append([]string{"migrate", "--rehearse", snapshot, "--data-dir", data, "--work-dir", workDir}, extra...)...)
 	require.Equal(t, want, code, "%s%s", stdout, stderr)
-	require.NoError(t, os.Remove(work))
+	require.NoError(t, os.Remove(workDir))
 	return stdout
 }
 
@@ -48,7 +48,7 @@ func TestRehearsalMatchesEveryReleaseAndChangesNothing(t *testing.T) {
 				Leases, Users int
 			}
 		}
-		require.NoError(t, json.Unmarshal([]byte(rehearsed(t, 0, snapshot, data, "-w", "json")), &report))
+		require.NoError(t, json.Unmarshal([]byte(rehearse(t, 0, snapshot, data, "-w", "json")), &report))
 		require.Equal(t, "equal", report.Verdict)
 		require.Subset(t, report.Compared.Entries, map[string]int{"put": 9, "delete": 1, "compaction": 1, "lease": 2})
 		require.Equal(t, [2]int{2, 1}, [2]int{report.Compared.Leases, report.Compared.Users})
@@ -58,31 +58,31 @@ func TestRehearsalMatchesEveryReleaseAndChangesNothing(t *testing.T) {
 
 func TestRehearsalAcceptsLiveCopyWithSnapshotAsDatabase(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd35, etcd36, harness.Etcd}, func(t *testing.T, kind harness.Kind) {
-		from, first, second := sourceOf(t, kind), filepath.Join(t.TempDir(), "first"), filepath.Join(t.TempDir(), "second")
-		from.Put("a", "1")
-		from.Must("snapshot", "save", first)
-		from.Put("a", "2")
-		from.Must("snapshot", "save", second)
-		from.Put("a", "3")
-		data := copied(t, from.Server.DataDir)
+		src, first, second := sourceOf(t, kind), filepath.Join(t.TempDir(), "first"), filepath.Join(t.TempDir(), "second")
+		src.Put("a", "1")
+		src.Must("snapshot", "save", first)
+		src.Put("a", "2")
+		src.Must("snapshot", "save", second)
+		src.Put("a", "3")
+		data := copied(t, src.Server.DataDir)
 		require.NoError(t, os.Rename(second, data+"/member/snap/db"))
-		require.Regexp(t, "(?s)^Result: equal.*put 1", rehearsed(t, 0, first, data))
+		require.Regexp(t, "(?s)^Result: equal.*put 1", rehearse(t, 0, first, data))
 	})
 }
 
 func TestRehearsalReportsDifferencesMissingDataAndBadSettings(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
-	snapshot, sound := rehearsalInputs(t, harness.Etcd)
+	snapshot, intact := rehearsalInputs(t, harness.Etcd)
 	const store, log = "/member/snap/db", "/member/wal/0000000000000000-0000000000000000.wal"
 	// The rest is reserved space, which would only make the copies slow.
-	require.NoError(t, os.Truncate(sound+log, 1<<20))
+	require.NoError(t, os.Truncate(intact+log, 1<<20))
 	for _, row := range [][4]string{
 		{"key", "private value", "private VALUE", `key "planted" at revision 3 differs`},
 		{"authUsers", "$04$", "$05$", `user "root" differs`},
 		{"lease", "\xd2\x09\x10\xd8", "\xd2\x09\x10\xd9", "lease 4d2 has a different TTL"},
 	} {
-		data := copied(t, sound)
+		data := copied(t, intact)
 		database, err := bolt.Open(data+store, 0o600, nil)
 		require.NoError(t, err)
 		require.NoError(t, database.Update(func(tx *bolt.Tx) error {
@@ -95,12 +95,12 @@ func TestRehearsalReportsDifferencesMissingDataAndBadSettings(t *testing.T) {
 			return bucket.Put(key, bytes.ReplaceAll(value, []byte(row[1]), []byte(row[2])))
 		}))
 		require.NoError(t, database.Close())
-		report := rehearsed(t, 1, snapshot, data)
+		report := rehearse(t, 1, snapshot, data)
 		require.Contains(t, report, row[3])
 		require.NotRegexp(t, "equal|private", report)
 	}
 
-	for words, damage := range map[string]func(data string) error{
+	for message, damage := range map[string]func(data string) error{
 		"torn.*member/snap/db":  func(data string) error { return os.Truncate(data+store, 3*4096) },
 		"torn.*write-ahead log": func(data string) error { return os.Truncate(data+log, 700) },
 		// The name says that the entries before the ninth were in a file that etcd has removed.
@@ -108,10 +108,10 @@ func TestRehearsalReportsDifferencesMissingDataAndBadSettings(t *testing.T) {
 			return os.Rename(data+log, data+"/member/wal/0000000000000001-0000000000000009.wal")
 		},
 	} {
-		data := copied(t, sound)
+		data := copied(t, intact)
 		require.NoError(t, damage(data))
-		report := rehearsed(t, 1, snapshot, data)
-		require.Regexp(t, "(?s)^Result: inconclusive.*"+words, report)
+		report := rehearse(t, 1, snapshot, data)
+		require.Regexp(t, "(?s)^Result: inconclusive.*"+message, report)
 		require.NotContains(t, report, "equal")
 	}
 
@@ -133,6 +133,6 @@ func TestRehearsalReportsDifferencesMissingDataAndBadSettings(t *testing.T) {
 		{"ETCD_CERT_FILE=" + file + "\nETCD_KEY_FILE=" + file, "would not start: TLS for clients", 1},
 	} {
 		require.NoError(t, os.WriteFile(file, []byte(row.text), 0o600))
-		require.Contains(t, rehearsed(t, row.code, snapshot, sound, "--settings", file), row.words)
+		require.Contains(t, rehearse(t, row.code, snapshot, intact, "--settings", file), row.words)
 	}
 }

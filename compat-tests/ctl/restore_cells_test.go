@@ -38,13 +38,13 @@ func (c restoreCell) has(dimension string) bool { return c[dimension] == "yes" }
 func (c restoreCell) size(dimension string) int { return int(c[dimension][0] - '0') }
 
 func (c restoreCell) String() string {
-	words := []string{c["source"], c["input"], c["tool"], c["from"] + "to" + c["to"], c["order"]}
+	parts := []string{c["source"], c["input"], c["tool"], c["from"] + "to" + c["to"], c["order"]}
 	for _, dimension := range slices.Sorted(maps.Keys(c)) {
 		if c.has(dimension) {
-			words = append(words, dimension)
+			parts = append(parts, dimension)
 		}
 	}
-	return strings.Join(words, ",")
+	return strings.Join(parts, ",")
 }
 
 func (c restoreCell) isRedb() bool { return c["source"] == "etched" && c["input"] != "snapshot" }
@@ -84,18 +84,18 @@ func pairwiseCells(seed uint64) (chosen []restoreCell, pairs int) {
 		if !cell.isPossible() {
 			continue
 		}
-		var own []int
+		var cellPairs []int
 		for i, first := range dimensions {
 			for _, second := range dimensions[:i] {
 				pair := [4]string{first, cell[first], second, cell[second]}
 				if _, isKnown := numbers[pair]; !isKnown {
 					numbers[pair] = len(numbers)
 				}
-				own = append(own, numbers[pair])
+				cellPairs = append(cellPairs, numbers[pair])
 			}
 		}
 		cells = append(cells, cell)
-		pairsOf = append(pairsOf, own)
+		pairsOf = append(pairsOf, cellPairs)
 	}
 	for _, i := range greedyCover(pairsOf, len(numbers)) {
 		chosen = append(chosen, cells[i])

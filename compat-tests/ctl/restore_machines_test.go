@@ -55,13 +55,13 @@ func (m *restoreMachine) flags(root string, cluster []*restoreMachine) []string 
 	return flags
 }
 
-func (m *restoreMachine) start(t *testing.T, cluster []*restoreMachine, more ...string) {
+func (m *restoreMachine) start(t *testing.T, cluster []*restoreMachine, extra ...string) {
 	t.Helper()
 	flags := append(m.flags(m.root, cluster), "--listen-peer-urls", m.peer, "--listen-client-urls", "http://"+m.client,
 		"--advertise-client-urls", "http://"+m.client, "--strict-reconfig-check=false", "--bcrypt-cost=4")
 	m.log = &process.Log{}
 	var err error
-	m.process, err = process.Start(exec.Command(harness.Binary(m.program), append(flags, more...)...), m.log)
+	m.process, err = process.Start(exec.Command(harness.Binary(m.program), append(flags, extra...)...), m.log)
 	require.NoError(t, err)
 	t.Cleanup(m.process.Kill)
 }
@@ -98,7 +98,7 @@ type rootSession struct {
 	pb.MaintenanceClient
 }
 
-func (m *restoreMachine) once(calls func(rootSession) error) error {
+func (m *restoreMachine) withSession(calls func(rootSession) error) error {
 	conn, err := grpc.NewClient("passthrough:///"+m.client, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
 		return err
@@ -119,28 +119,28 @@ func (m *restoreMachine) once(calls func(rootSession) error) error {
 
 // retry repeats the calls until they succeed, the server exits, or the time is over.
 func (m *restoreMachine) retry(limit time.Duration, calls func(rootSession) error) error {
-	for began := time.Now(); ; {
-		err := m.once(calls)
+	for start := time.Now(); ; {
+		err := m.withSession(calls)
 		if err == nil {
 			return nil
 		}
-		if m.process.Wait(100*time.Millisecond) || time.Since(began) > limit {
+		if m.process.Wait(100*time.Millisecond) || time.Since(start) > limit {
 			return fmt.Errorf("%s (%s): %w\n%s", m.name, m.program, err, m.log.Tail(6))
 		}
 	}
 }
 
-// changeOn makes a request. An error that shows the success of an earlier attempt is accepted.
-func changeOn[Q, A any](t *testing.T, m *restoreMachine,
+// applyChange makes a request. An error that shows the success of an earlier attempt is accepted.
+func applyChange[Q, A any](t *testing.T, m *restoreMachine,
 	method func(rootSession, context.Context, Q, ...grpc.CallOption) (A, error), request Q) (response A) {
 	t.Helper()
-	repeated := []error{rpctypes.ErrGRPCLeaseExist, rpctypes.ErrGRPCUserAlreadyExist, rpctypes.ErrGRPCRoleAlreadyExist,
+	duplicateErrors := []error{rpctypes.ErrGRPCLeaseExist, rpctypes.ErrGRPCUserAlreadyExist, rpctypes.ErrGRPCRoleAlreadyExist,
 		rpctypes.ErrGRPCPeerURLExist, rpctypes.ErrGRPCMemberNotFound, rpctypes.ErrGRPCCompacted}
 	attempts := 0
 	require.NoError(t, m.retry(time.Minute, func(s rootSession) (err error) {
 		attempts++
 		response, err = method(s, s.ctx, request)
-		if attempts > 1 && slices.ContainsFunc(repeated, func(known error) bool { return errors.Is(err, known) }) {
+		if attempts > 1 && slices.ContainsFunc(duplicateErrors, func(known error) bool { return errors.Is(err, known) }) {
 			return nil
 		}
 		return err
@@ -198,14 +198,14 @@ func (s rootSession) state() (restoredState, error) {
 		data.Keys = append(data.Keys, fmt.Sprint(kv))
 	}
 	for _, lease := range leases.Leases {
-		found, failed := s.LeaseTimeToLive(s.ctx, &pb.LeaseTimeToLiveRequest{ID: lease.ID, Keys: true})
-		err = errors.Join(err, failed)
-		data.Leases = append(data.Leases, fmt.Sprintf("%d %d %s", lease.ID, found.GetGrantedTTL(), found.GetKeys()))
+		response, callErr := s.LeaseTimeToLive(s.ctx, &pb.LeaseTimeToLiveRequest{ID: lease.ID, Keys: true})
+		err = errors.Join(err, callErr)
+		data.Leases = append(data.Leases, fmt.Sprintf("%d %d %s", lease.ID, response.GetGrantedTTL(), response.GetKeys()))
 	}
 	for _, name := range users.Users {
-		found, failed := s.UserGet(s.ctx, &pb.AuthUserGetRequest{Name: name})
-		err = errors.Join(err, failed)
-		data.Users = append(data.Users, fmt.Sprint(name, found.GetRoles()))
+		response, callErr := s.UserGet(s.ctx, &pb.AuthUserGetRequest{Name: name})
+		err = errors.Join(err, callErr)
+		data.Users = append(data.Users, fmt.Sprint(name, response.GetRoles()))
 	}
 	for _, alarm := range alarms.Alarms {
 		data.Alarms = append(data.Alarms, fmt.Sprint(alarm))
@@ -223,7 +223,7 @@ func (s rootSession) state() (restoredState, error) {
 // join adds the machine, which has no data, to the running members.
 func (m *restoreMachine) join(t *testing.T, running []*restoreMachine) {
 	t.Helper()
-	changeOn(t, running[0], rootSession.MemberAdd, &pb.MemberAddRequest{PeerURLs: []string{m.peer}})
+	applyChange(t, running[0], rootSession.MemberAdd, &pb.MemberAddRequest{PeerURLs: []string{m.peer}})
 	for _, other := range running[1:] {
 		require.Contains(t, other.mustServe(t).IDs, m.peer)
 	}
@@ -232,7 +232,7 @@ func (m *restoreMachine) join(t *testing.T, running []*restoreMachine) {
 }
 
 // restoreWith runs `snapshot restore` of a tool such as etcdutl-3.5.
-func restoreWith(t *testing.T, tool string, arguments ...string) error {
+func restoreWith(t *testing.T, tool string, args ...string) error {
 	t.Helper()
 	program := harness.Binary(tool)
 	if name, release, isOlder := strings.Cut(tool, "-"); isOlder {
@@ -240,7 +240,7 @@ func restoreWith(t *testing.T, tool string, arguments ...string) error {
 		program = filepath.Join(filepath.Dir(harness.Binary("etcd-"+release)), name)
 	}
 	require.FileExists(t, program)
-	command := exec.CommandContext(t.Context(), program, append([]string{"snapshot", "restore"}, arguments...)...)
+	command := exec.CommandContext(t.Context(), program, append([]string{"snapshot", "restore"}, args...)...)
 	if output, err := command.CombinedOutput(); err != nil {
 		return fmt.Errorf("%s: %w\n%s", tool, err, output)
 	}

@@ -185,7 +185,7 @@ func (r *restoreRun) changeMembers() {
 	first := r.old[0]
 	learner := &pb.MemberAddRequest{PeerURLs: []string{r.learnerURL}, IsLearner: true}
 	if r.cell.has("removed") && len(r.old) == 1 {
-		changeOn(t, first, rootSession.MemberAdd, learner)
+		applyChange(t, first, rootSession.MemberAdd, learner)
 		r.remove(first, r.learnerURL)
 	} else if r.cell.has("removed") {
 		// A restore with the old token gives this machine the removed ID again.
@@ -195,13 +195,13 @@ func (r *restoreRun) changeMembers() {
 		first.join(t, r.old[1:])
 	}
 	if r.cell.has("learner") {
-		changeOn(t, first, rootSession.MemberAdd, learner)
+		applyChange(t, first, rootSession.MemberAdd, learner)
 	}
 }
 
-func (r *restoreRun) remove(through *restoreMachine, url string) {
-	if id, isListed := through.mustServe(r.t).IDs[url]; isListed {
-		changeOn(r.t, through, rootSession.MemberRemove, &pb.MemberRemoveRequest{ID: id})
+func (r *restoreRun) remove(via *restoreMachine, url string) {
+	if id, isListed := via.mustServe(r.t).IDs[url]; isListed {
+		applyChange(r.t, via, rootSession.MemberRemove, &pb.MemberRemoveRequest{ID: id})
 	}
 }
 
@@ -209,27 +209,27 @@ func (r *restoreRun) fill() {
 	t := r.t
 	m := r.old[0]
 	for i, key := range []string{"a", "b", "a", "c", "a"} {
-		changeOn(t, m, rootSession.Put, &pb.PutRequest{Key: []byte(key), Value: fmt.Append(nil, i)})
+		applyChange(t, m, rootSession.Put, &pb.PutRequest{Key: []byte(key), Value: fmt.Append(nil, i)})
 	}
-	changeOn(t, m, rootSession.DeleteRange, &pb.DeleteRangeRequest{Key: []byte("b")})
+	applyChange(t, m, rootSession.DeleteRange, &pb.DeleteRangeRequest{Key: []byte("b")})
 	if r.cell.has("leases") {
-		changeOn(t, m, rootSession.LeaseGrant, &pb.LeaseGrantRequest{ID: 1, TTL: 3600})
-		changeOn(t, m, rootSession.Put, &pb.PutRequest{Key: []byte("leased"), Lease: 1})
-		changeOn(t, m, rootSession.LeaseGrant, &pb.LeaseGrantRequest{ID: 2, TTL: 7200})
+		applyChange(t, m, rootSession.LeaseGrant, &pb.LeaseGrantRequest{ID: 1, TTL: 3600})
+		applyChange(t, m, rootSession.Put, &pb.PutRequest{Key: []byte("leased"), Lease: 1})
+		applyChange(t, m, rootSession.LeaseGrant, &pb.LeaseGrantRequest{ID: 2, TTL: 7200})
 	}
 	if r.cell.has("compaction") {
-		changeOn(t, m, rootSession.Compact, &pb.CompactionRequest{Revision: 5, Physical: true})
+		applyChange(t, m, rootSession.Compact, &pb.CompactionRequest{Revision: 5, Physical: true})
 	}
 	if r.cell.has("users") {
 		for _, name := range []string{"root", "app"} {
-			changeOn(t, m, rootSession.RoleAdd, &pb.AuthRoleAddRequest{Name: name})
-			changeOn(t, m, rootSession.UserAdd, &pb.AuthUserAddRequest{Name: name, Password: "secret"})
-			changeOn(t, m, rootSession.UserGrantRole, &pb.AuthUserGrantRoleRequest{User: name, Role: name})
+			applyChange(t, m, rootSession.RoleAdd, &pb.AuthRoleAddRequest{Name: name})
+			applyChange(t, m, rootSession.UserAdd, &pb.AuthUserAddRequest{Name: name, Password: "secret"})
+			applyChange(t, m, rootSession.UserGrantRole, &pb.AuthUserGrantRoleRequest{User: name, Role: name})
 		}
-		changeOn(t, m, rootSession.AuthEnable, &pb.AuthEnableRequest{})
+		applyChange(t, m, rootSession.AuthEnable, &pb.AuthEnableRequest{})
 	}
 	if r.cell.has("alarm") {
-		changeOn(t, m, rootSession.Alarm,
+		applyChange(t, m, rootSession.Alarm,
 			&pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: m.mustServe(t).IDs[m.peer]})
 	}
 }
@@ -271,14 +271,14 @@ func (r *restoreRun) stage(tool string) (staged []string, err error) {
 			continue
 		}
 		staged = append(staged, filepath.Join(r.t.TempDir(), "staged"))
-		arguments := append(m.flags(staged[i], r.targets), r.input)
+		args := append(m.flags(staged[i], r.targets), r.input)
 		if r.cell["input"] == "db" {
-			arguments = append(arguments, "--skip-hash-check")
+			args = append(args, "--skip-hash-check")
 		}
 		if r.cell.has("bump") {
-			arguments = append(arguments, fmt.Sprint("--bump-revision=", revisionBump), "--mark-compacted")
+			args = append(args, fmt.Sprint("--bump-revision=", revisionBump), "--mark-compacted")
 		}
-		err = errors.Join(err, restoreWith(r.t, tool, arguments...))
+		err = errors.Join(err, restoreWith(r.t, tool, args...))
 	}
 	return staged, err
 }
@@ -294,27 +294,27 @@ func (r *restoreRun) restore(program, tool string, limit time.Duration) (state r
 			m.moveIn(r.t, coldCopy(r.t, r.copies[i]))
 		}
 		r.startOld()
-		changeOn(r.t, r.old[0], rootSession.DeleteRange, &pb.DeleteRangeRequest{Key: []byte("a")})
+		applyChange(r.t, r.old[0], rootSession.DeleteRange, &pb.DeleteRangeRequest{Key: []byte("a")})
 		r.latest = r.old[0].mustServe(r.t).Data
 	}
 	r.switchOver(program, staged)
 	for i, m := range r.running() {
-		found, err := m.state(limit)
+		actual, err := m.state(limit)
 		if !m.process.Alive() && r.cell["order"] == "in-turn" {
 			// It may already have been exiting when the last old member stopped.
 			r.start(m, program)
-			found, err = m.state(limit)
+			actual, err = m.state(limit)
 		}
 		if err != nil {
 			return state, err
 		}
-		if fmt.Sprint(found.Data) != fmt.Sprint(r.expected()) {
-			return state, fmt.Errorf("%s serves %+v\ninstead of %+v", m.name, found.Data, r.expected())
+		if fmt.Sprint(actual.Data) != fmt.Sprint(r.expected()) {
+			return state, fmt.Errorf("%s serves %+v\ninstead of %+v", m.name, actual.Data, r.expected())
 		}
-		if i > 0 && found.ClusterID != state.ClusterID {
+		if i > 0 && actual.ClusterID != state.ClusterID {
 			return state, fmt.Errorf("%s is in another cluster", m.name)
 		}
-		state = found
+		state = actual
 	}
 	return state, nil
 }
@@ -360,9 +360,9 @@ func (r *restoreRun) switchOver(program string, staged []string) {
 // copy from a lagging member, and sends it the later writes. A member that knows that it has lost them then waits.
 func (r *restoreRun) requireLatestWrites() {
 	for _, m := range r.running() {
-		found, err := m.state(harness.Deadline)
+		actual, err := m.state(harness.Deadline)
 		if err == nil {
-			require.Equal(r.t, r.latest, found.Data)
+			require.Equal(r.t, r.latest, actual.Data)
 		} else {
 			require.Contains(r.t, m.log.String(), "may have them", err)
 		}
@@ -381,16 +381,16 @@ func (r *restoreRun) restoreForEtched() (restored restoredState, isRestored bool
 	require.NoError(t, err)
 	members := r.running()
 	first := members[0]
-	for _, alarm := range changeOn(t, first, rootSession.Alarm, &pb.AlarmRequest{}).Alarms {
-		changeOn(t, first, rootSession.Alarm,
+	for _, alarm := range applyChange(t, first, rootSession.Alarm, &pb.AlarmRequest{}).Alarms {
+		applyChange(t, first, rootSession.Alarm,
 			&pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, Alarm: alarm.Alarm, MemberID: alarm.MemberID})
 	}
 	if _, isListed := restored.IDs[first.peer]; !isListed {
-		changeOn(t, first, rootSession.MemberUpdate,
+		applyChange(t, first, rootSession.MemberUpdate,
 			&pb.MemberUpdateRequest{ID: restored.IDs[r.old[0].peer], PeerURLs: []string{first.peer}})
 	}
 	r.remove(first, r.learnerURL)
-	changeOn(t, first, rootSession.Put, &pb.PutRequest{Key: []byte("later")})
+	applyChange(t, first, rootSession.Put, &pb.PutRequest{Key: []byte("later")})
 	afterWrite := first.mustServe(t)
 	require.Len(t, afterWrite.Data.Keys, len(restored.Data.Keys)+1)
 

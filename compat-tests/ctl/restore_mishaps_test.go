@@ -25,7 +25,7 @@ import (
 // directory also reveals a file that has come and gone.
 func requireUntouched(t *testing.T, root string) func() {
 	read := func() map[string]string {
-		found := map[string]string{}
+		files := map[string]string{}
 		require.NoError(t, filepath.Walk(root, func(path string, info fs.FileInfo, err error) error {
 			if err != nil {
 				return err
@@ -34,22 +34,22 @@ func requireUntouched(t *testing.T, root string) func() {
 			if info.Mode().IsRegular() && filepath.Ext(path) != ".wal" {
 				content, err = os.ReadFile(path)
 			}
-			found[path] = fmt.Sprintf("%v %d %x", info.ModTime(), info.Size(), sha256.Sum256(content))
+			files[path] = fmt.Sprintf("%v %d %x", info.ModTime(), info.Size(), sha256.Sum256(content))
 			return err
 		}))
-		return found
+		return files
 	}
 	before := read()
 	return func() { require.Equal(t, before, read()) }
 }
 
 // stagedRestore backs up an etched cluster, and restores it into new directories.
-func stagedRestore(t *testing.T, size string, more ...string) (*restoreRun, []string) {
+func stagedRestore(t *testing.T, size string, extra ...string) (*restoreRun, []string) {
 	t.Helper()
 	t.Parallel()
 	harness.NeedsEtched(t)
 	cell := restoreCell{"source": "etched", "input": "snapshot", "from": size, "to": size}
-	for _, dimension := range more {
+	for _, dimension := range extra {
 		cell[dimension] = "yes"
 	}
 	r := backUpCell(t, cell)
@@ -77,9 +77,9 @@ func TestRunningServerLeavesRestoredDataUnchanged(t *testing.T) {
 			r, staged := stagedRestore(t, "1")
 			r.startOld()
 			m := r.old[0]
-			changeOn(t, m, rootSession.DeleteRange, &pb.DeleteRangeRequest{Key: []byte("a")})
+			applyChange(t, m, rootSession.DeleteRange, &pb.DeleteRangeRequest{Key: []byte("a")})
 			// The server's own replacement of its database is no obstacle.
-			changeOn(t, m, rootSession.Defragment, &pb.DefragmentRequest{})
+			applyChange(t, m, rootSession.Defragment, &pb.DefragmentRequest{})
 			for _, pattern := range patterns {
 				old, _ := filepath.Glob(filepath.Join(m.root, pattern))
 				for _, path := range old {
@@ -92,8 +92,8 @@ func TestRunningServerLeavesRestoredDataUnchanged(t *testing.T) {
 			}
 			check := requireUntouched(t, m.root)
 			// A second member makes the server write the file `peers`.
-			changeOn(t, m, rootSession.MemberAdd, &pb.MemberAddRequest{PeerURLs: []string{r.learnerURL}, IsLearner: true})
-			require.Error(t, m.once(func(s rootSession) error {
+			applyChange(t, m, rootSession.MemberAdd, &pb.MemberAddRequest{PeerURLs: []string{r.learnerURL}, IsLearner: true})
+			require.Error(t, m.withSession(func(s rootSession) error {
 				_, err := s.Defragment(s.ctx, &pb.DefragmentRequest{})
 				return err
 			}))
@@ -116,7 +116,7 @@ func TestServerExitsWhenItsDataIsReplaced(t *testing.T) {
 			m.moveIn(t, staged[0])
 			defer requireUntouched(t, m.root)()
 			for range megabytes {
-				_ = m.once(func(s rootSession) error {
+				_ = m.withSession(func(s rootSession) error {
 					_, err := s.Put(s.ctx, &pb.PutRequest{Key: []byte("large"), Value: make([]byte, 1<<20)})
 					return err
 				})
@@ -287,11 +287,11 @@ func TestEtcdctl34WALWithMismatchedDatabaseIsRejected(t *testing.T) {
 	m.program = "etched"
 	m.token = "another"
 	// One database is ahead of the WAL. The other is at its index, but was restored for another cluster.
-	for _, from := range []string{r.copies[0], other[0]} {
+	for _, dir := range []string{r.copies[0], other[0]} {
 		staged, err := r.stage("etcdctl-3.4")
 		require.NoError(t, err)
 		m.moveIn(t, staged[0])
-		require.NoError(t, os.Rename(from+database, m.root+database))
+		require.NoError(t, os.Rename(dir+database, m.root+database))
 		check := requireUntouched(t, m.root)
 		m.start(t, r.targets)
 		m.mustExit(t, 1, m.root)
@@ -315,23 +315,23 @@ func TestOfflineToolsPreserveOwnerAndMode(t *testing.T) {
 	r, _ := stagedRestore(t, "1")
 	data := r.old[0].root + "/data"
 	modes := map[string]uint32{"member": 0o755, "member/snap": 0o2770, "member/snap/db": 0o644, "member/wal": 0o750, "member/wal/*.wal": 0o660}
-	each := func(visit func(path string, mode uint32)) {
+	forEachFile := func(visit func(path string, mode uint32)) {
 		for pattern, mode := range modes {
 			paths, _ := filepath.Glob(filepath.Join(data, pattern))
 			require.Len(t, paths, 1)
 			visit(paths[0], mode)
 		}
 	}
-	each(func(path string, mode uint32) {
+	forEachFile(func(path string, mode uint32) {
 		require.NoError(t, os.Chown(path, 999, 998))
 		require.NoError(t, syscall.Chmod(path, mode))
 	})
 	for _, command := range []string{"defrag", "migrate --to etcd --in-place", "defrag"} {
-		etchedutlSays(t, append(strings.Fields(command), "--data-dir", data)...)
-		each(func(path string, mode uint32) {
-			var found syscall.Stat_t
-			require.NoError(t, syscall.Stat(path, &found))
-			require.Equal(t, []uint32{999, 998, mode}, []uint32{found.Uid, found.Gid, found.Mode & 0o7777}, "%s: %s", command, path)
+		etchedutlOutput(t, append(strings.Fields(command), "--data-dir", data)...)
+		forEachFile(func(path string, mode uint32) {
+			var stat syscall.Stat_t
+			require.NoError(t, syscall.Stat(path, &stat))
+			require.Equal(t, []uint32{999, 998, mode}, []uint32{stat.Uid, stat.Gid, stat.Mode & 0o7777}, "%s: %s", command, path)
 		})
 	}
 }

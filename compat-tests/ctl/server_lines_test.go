@@ -121,7 +121,7 @@ func TestGeneratedCommandLinesConfigureTheServerLikeEtcd(t *testing.T) {
 			settings := loggedSettings(t, log)
 			for _, flag := range command.Flags {
 				value := fmt.Sprint(settings[flag.Name])
-				if usual, isLogged := defaults[flag.Name]; isLogged && value != fmt.Sprint(usual) {
+				if defaultValue, isLogged := defaults[flag.Name]; isLogged && value != fmt.Sprint(defaultValue) {
 					effect += " " + flag.Name + "=" + value
 				}
 			}
@@ -156,12 +156,12 @@ func readThrough(t *testing.T, address string) string {
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), harness.Deadline)
 	defer cancel()
-	answer, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte("k")})
+	response, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte("k")})
 	if err != nil {
 		return status.Code(err).String()
 	}
-	require.Len(t, answer.Kvs, 1)
-	return string(answer.Kvs[0].Value)
+	require.Len(t, response.Kvs, 1)
+	return string(response.Kvs[0].Value)
 }
 
 func TestGeneratedCommandLinesConfigureTheProxiesLikeEtcd(t *testing.T) {

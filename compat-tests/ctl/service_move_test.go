@@ -32,8 +32,8 @@ systemctl() {
 }
 `
 
-// printedBlock returns a shell block below a heading of the manual. The first one has the index 0.
-func printedBlock(t *testing.T, page, heading string, index int) string {
+// documentedBlock returns a shell block below a heading of the manual. The first one has the index 0.
+func documentedBlock(t *testing.T, page, heading string, index int) string {
 	t.Helper()
 	text, err := os.ReadFile("../../docs/" + page)
 	require.NoError(t, err)
@@ -90,30 +90,30 @@ func newDebianMachine(t *testing.T) debianMachine {
 func TestDocumentedDebianMigrationAndRollbackWork(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd34, etcd35}, func(t *testing.T, kind harness.Kind) {
 		m := newDebianMachine(t)
-		old := m.start(kind, "etcd/default")
-		old.Put("before", "1")
-		move := printedBlock(t, "MIGRATING.md", "Move the data to etched's service", 0)
-		for _, script := range []string{printedBlock(t, "MIGRATING.md", "A single server", 0), move} {
-			_, err := m.run(strings.ReplaceAll(script, "etcd/default", "etcd"), old.Server)
+		etcdMember := m.start(kind, "etcd/default")
+		etcdMember.Put("before", "1")
+		move := documentedBlock(t, "MIGRATING.md", "Move the data to etched's service", 0)
+		for _, script := range []string{documentedBlock(t, "MIGRATING.md", "A single server", 0), move} {
+			_, err := m.run(strings.ReplaceAll(script, "etcd/default", "etcd"), etcdMember.Server)
 			require.Error(t, err)
-			old.Put("still serves", "1")
+			etcdMember.Put("still serves", "1")
 		}
-		require.Contains(t, m.must(printedBlock(t, "MIGRATING.md", "A single server", 0), old.Server), "etched can convert")
-		old.Server.Ended(t)
-		old.Server.Restart(t)
-		m.must(move, old.Server)
-		old.Server.Ended(t)
-		require.Contains(t, old.Server.Refused(t), "not a directory", "etcd's unit must not serve an empty store")
+		require.Contains(t, m.must(documentedBlock(t, "MIGRATING.md", "A single server", 0), etcdMember.Server), "etched can convert")
+		etcdMember.Server.Ended(t)
+		etcdMember.Server.Restart(t)
+		m.must(move, etcdMember.Server)
+		etcdMember.Server.Ended(t)
+		require.Contains(t, etcdMember.Server.Refused(t), "not a directory", "etcd's unit must not serve an empty store")
 
-		own := m.start(harness.Etched, "etched")
-		m.must(unitCheck(t), own.Server)
-		own.Put("after", "2")
-		wayBack := map[harness.Kind]int{etcd35: 0, etcd34: 1}[kind]
-		m.must(printedBlock(t, "MIGRATING.md", "Back to etcd's service", wayBack), own.Server)
-		back := m.start(kind, "etcd/default")
-		all := harness.Call(back.Case, back.KV.Range, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
+		etchedMember := m.start(harness.Etched, "etched")
+		m.must(unitCheck(t), etchedMember.Server)
+		etchedMember.Put("after", "2")
+		rollbackBlock := map[harness.Kind]int{etcd35: 0, etcd34: 1}[kind]
+		m.must(documentedBlock(t, "MIGRATING.md", "Back to etcd's service", rollbackBlock), etchedMember.Server)
+		rolledBack := m.start(kind, "etcd/default")
+		all := harness.Call(rolledBack.Case, rolledBack.KV.Range, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
 		require.EqualValues(t, 3, all.Count, all)
-		_, err := m.run(unitCheck(t), back.Server)
+		_, err := m.run(unitCheck(t), rolledBack.Server)
 		require.Error(t, err, "etched's unit must not start beside the data of etcd")
 	})
 }
@@ -122,18 +122,18 @@ func TestUnitMigrationAdviceKeepsEtcdFromStartingEmpty(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	m := newDebianMachine(t)
-	old := m.start(harness.Etcd, "etcd/default")
-	old.Server.Stop(t)
-	output, err := m.run(unitCheck(t), old.Server)
+	etcdMember := m.start(harness.Etcd, "etcd/default")
+	etcdMember.Server.Stop(t)
+	output, err := m.run(unitCheck(t), etcdMember.Server)
 	require.Error(t, err)
 	_, advice, found := strings.Cut(strings.ReplaceAll(output, m.lib, "/var/lib"), "To use this data: ")
 	require.True(t, found, output)
-	m.must(advice, old.Server)
+	m.must(advice, etcdMember.Server)
 	require.FileExists(t, m.lib+"/etched/member/snap/db")
-	require.Contains(t, old.Server.Refused(t), "not a directory")
+	require.Contains(t, etcdMember.Server.Refused(t), "not a directory")
 	// The file that is left is no data. So a member that is replaced can start with an empty directory.
 	require.NoError(t, os.RemoveAll(m.lib+"/etched/member"))
-	m.must(unitCheck(t), old.Server)
+	m.must(unitCheck(t), etcdMember.Server)
 }
 
 func TestCommandsSuggestParentOrChildDataDir(t *testing.T) {

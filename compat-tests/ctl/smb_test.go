@@ -110,8 +110,8 @@ func TestMemberOnSMBShareInstallsSnapshot(t *testing.T) {
 	lagging.Restart(t)
 	harness.Eventually(t, "a snapshot", func() bool { return strings.Contains(lagging.Log(), "received and saved database snapshot") })
 	harness.Eventually(t, "the key", func() bool {
-		found, err := caseOn(t, lagging).KV.Range(c.Context(), &pb.RangeRequest{Key: []byte("a"), Serializable: true})
-		return err == nil && len(found.Kvs) == 1
+		response, err := caseOn(t, lagging).KV.Range(c.Context(), &pb.RangeRequest{Key: []byte("a"), Serializable: true})
+		return err == nil && len(response.Kvs) == 1
 	})
 }
 

@@ -40,26 +40,26 @@ func fileText(t *testing.T, path ...string) string {
 }
 
 // submatches returns the first group of each match.
-func submatches(pattern, text string) (all []string) {
+func submatches(pattern, text string) (groups []string) {
 	for _, match := range regexp.MustCompile(pattern).FindAllStringSubmatch(text, -1) {
-		all = append(all, match[1])
+		groups = append(groups, match[1])
 	}
-	return all
+	return groups
 }
 
-func sourceTexts(t *testing.T, root string) (all []sourceText) {
+func sourceTexts(t *testing.T, root string) (texts []sourceText) {
 	t.Helper()
 	crates := filepath.Join(root, "crates")
 	require.NoError(t, fs.WalkDir(os.DirFS(crates), ".", func(file string, _ fs.DirEntry, err error) error {
 		if strings.HasSuffix(file, ".rs") && strings.Contains(file, "/src/") && !strings.Contains(file, "tests") {
-			all = append(all, literals(file, rustTestModule.ReplaceAllString(fileText(t, crates, file), ""))...)
+			texts = append(texts, literals(file, rustTestModule.ReplaceAllString(fileText(t, crates, file), ""))...)
 		}
 		return err
 	}))
-	return all
+	return texts
 }
 
-func literals(file, source string) (all []sourceText) {
+func literals(file, source string) (texts []sourceText) {
 	var calls []string
 	// For each open call, the index of its last literal. In a log macro, that is the message.
 	var last []int
@@ -68,18 +68,18 @@ func literals(file, source string) (all []sourceText) {
 		switch {
 		case token[0] == '"':
 			if top >= 0 {
-				last[top] = len(all)
+				last[top] = len(texts)
 			}
 			text := rustPlaceholder.ReplaceAllString(rustLineBreak.ReplaceAllString(token[1:len(token)-1], ""), "{}")
-			all = append(all, sourceText{file: file, text: strings.TrimSpace(text), calls: strings.Join(calls, "")})
+			texts = append(texts, sourceText{file: file, text: strings.TrimSpace(text), calls: strings.Join(calls, "")})
 		case token == ")" && top >= 0:
 			if level, isLog := strings.CutSuffix(calls[top], "!("); isLog && last[top] >= 0 {
-				all[last[top]].level = level
+				texts[last[top]].level = level
 			}
 			calls, last = calls[:top], last[:top]
 		case token[0] != '/' && strings.HasSuffix(token, "("):
 			calls, last = append(calls, token), append(last, -1)
 		}
 	}
-	return all
+	return texts
 }

@@ -45,11 +45,11 @@ func commonMemberList(t *testing.T, members []*harness.Server) (list string) {
 			_, err := c.KV.Put(ctx, &pb.PutRequest{Key: []byte("k")})
 			return err == nil
 		})
-		own := c.Must("member", "list")
+		memberList := c.Must("member", "list")
 		if list != "" {
-			require.Equal(t, list, own, s.Name())
+			require.Equal(t, list, memberList, s.Name())
 		}
-		list = own
+		list = memberList
 	}
 	return list
 }
@@ -62,7 +62,7 @@ func TestStaleMemberRowsDoNotAffectMigrationOrRollback(t *testing.T) {
 			s.Stop(t)
 			s.Kind = harness.Etched
 		}
-		require.NotContains(t, etchedutlSays(t, "recover", members[0].DataDir, members[1].DataDir), "learner")
+		require.NotContains(t, etchedutlOutput(t, "recover", members[0].DataDir, members[1].DataDir), "learner")
 		// The first member has its members only in the log, and the second one in a v2 store.
 		files, _ := filepath.Glob(members[0].DataDir + "/member/snap/*.snap")
 		require.NotEmpty(t, files)
@@ -73,7 +73,7 @@ func TestStaleMemberRowsDoNotAffectMigrationOrRollback(t *testing.T) {
 		require.Equal(t, want, commonMemberList(t, members))
 		for _, s := range members {
 			s.Kill()
-			handBack(t, s, etcd35)
+			migrateBack(t, s, etcd35)
 			s.Kind = kind
 		}
 		harness.RestartAll(t, members)
@@ -89,10 +89,10 @@ func TestSnapshotWithStaleMemberRowsYieldsLeaderMembership(t *testing.T) {
 			s.Stop(t)
 		}
 		harness.RestartAll(t, cluster.Members)
-		own := cluster.Prepare(t, harness.Etched)
-		cluster.Grow(t, own, caseOn(t, cluster.Members[0]).Cluster)
-		commonMemberList(t, []*harness.Server{own, cluster.Members[0], cluster.Members[1]})
-		require.Contains(t, own.Log(), "received and saved database snapshot")
+		etchedMember := cluster.Prepare(t, harness.Etched)
+		cluster.Grow(t, etchedMember, caseOn(t, cluster.Members[0]).Cluster)
+		commonMemberList(t, []*harness.Server{etchedMember, cluster.Members[0], cluster.Members[1]})
+		require.Contains(t, etchedMember.Log(), "received and saved database snapshot")
 	})
 }
 
@@ -100,16 +100,16 @@ func TestSnapshotWithStaleMemberRowsYieldsLeaderMembership(t *testing.T) {
 func TestConversionDoesNotPromoteLearnerWithUpdatedPeerURLs(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd3516}, func(t *testing.T, kind harness.Kind) {
 		for _, count := range []string{"1", "1000"} {
-			from := sourceOf(t, kind, "--snapshot-count="+count, "--strict-reconfig-check=false")
+			src := sourceOf(t, kind, "--snapshot-count="+count, "--strict-reconfig-check=false")
 			for range 2 {
-				added, err := from.Cluster.MemberAdd(t.Context(), &pb.MemberAddRequest{PeerURLs: []string{"http://" + harness.FreePort(t)}, IsLearner: true})
+				added, err := src.Cluster.MemberAdd(t.Context(), &pb.MemberAddRequest{PeerURLs: []string{"http://" + harness.FreePort(t)}, IsLearner: true})
 				require.NoError(t, err)
-				from.Must("member", "update", fmt.Sprintf("%x", added.Member.ID), "--peer-urls=http://"+harness.FreePort(t))
+				src.Must("member", "update", fmt.Sprintf("%x", added.Member.ID), "--peer-urls=http://"+harness.FreePort(t))
 			}
-			from.Server.Stop(t)
-			own := etched(t, "--data-dir", from.Server.DataDir)
-			own.Put("a", "1")
-			require.Regexp(t, "(?s)true\n.*true\n", own.Must("member", "list"))
+			src.Server.Stop(t)
+			etchedMember := etched(t, "--data-dir", src.Server.DataDir)
+			etchedMember.Put("a", "1")
+			require.Regexp(t, "(?s)true\n.*true\n", etchedMember.Must("member", "list"))
 		}
 	})
 }
@@ -117,18 +117,18 @@ func TestConversionDoesNotPromoteLearnerWithUpdatedPeerURLs(t *testing.T) {
 // The removal of the other member has the index and the term of a write that was never committed.
 func TestEntriesOverwrittenByForceNewClusterAreIgnored(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd3516}, func(t *testing.T, kind harness.Kind) {
-		from, snapshot := sourceOf(t, kind, "--election-timeout=5000"), filepath.Join(t.TempDir(), "snapshot")
-		from.Put("a", "1")
-		from.Must("snapshot", "save", snapshot)
-		from.Must("member", "add", "absent", "--peer-urls=http://"+harness.FreePort(t))
+		src, snapshot := sourceOf(t, kind, "--election-timeout=5000"), filepath.Join(t.TempDir(), "snapshot")
+		src.Put("a", "1")
+		src.Must("snapshot", "save", snapshot)
+		src.Must("member", "add", "absent", "--peer-urls=http://"+harness.FreePort(t))
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		_, err := from.KV.Put(ctx, &pb.PutRequest{Key: []byte("uncommitted")})
+		_, err := src.KV.Put(ctx, &pb.PutRequest{Key: []byte("uncommitted")})
 		require.Error(t, err)
-		from.Server.Kill()
-		from.Server.RestartWith(t, "--force-new-cluster", "--election-timeout=1000")
-		from.Server.Stop(t)
-		rehearsed(t, 0, snapshot, from.Server.DataDir)
-		etched(t, "--data-dir", from.Server.DataDir).Put("a", "2")
+		src.Server.Kill()
+		src.Server.RestartWith(t, "--force-new-cluster", "--election-timeout=1000")
+		src.Server.Stop(t)
+		rehearse(t, 0, snapshot, src.Server.DataDir)
+		etched(t, "--data-dir", src.Server.DataDir).Put("a", "2")
 	})
 }

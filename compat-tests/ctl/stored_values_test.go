@@ -26,24 +26,24 @@ func TestOutOfRangePeerPortIsRejected(t *testing.T) {
 	urls := []string{"http://127.0.0.1:238000"}
 	_, err := c.Cluster.MemberAdd(c.Context(), &pb.MemberAddRequest{PeerURLs: urls, IsLearner: true})
 	require.Equal(t, codes.InvalidArgument, status.Code(err))
-	own := harness.Call(c.Case, c.Cluster.MemberList, &pb.MemberListRequest{}).Members[0].ID
-	_, err = c.Cluster.MemberUpdate(c.Context(), &pb.MemberUpdateRequest{ID: own, PeerURLs: urls})
+	memberID := harness.Call(c.Case, c.Cluster.MemberList, &pb.MemberListRequest{}).Members[0].ID
+	_, err = c.Cluster.MemberUpdate(c.Context(), &pb.MemberUpdateRequest{ID: memberID, PeerURLs: urls})
 	require.Equal(t, codes.InvalidArgument, status.Code(err))
 }
 
 func storeUnusualMembers(c *Case) {
-	own := harness.Call(c.Case, c.Cluster.MemberList, &pb.MemberListRequest{}).Members[0].ID
-	var many []string
+	memberID := harness.Call(c.Case, c.Cluster.MemberList, &pb.MemberListRequest{}).Members[0].ID
+	var manyURLs []string
 	for port := range 70 {
-		many = append(many, fmt.Sprint("http://127.0.0.1:", 70000+port))
+		manyURLs = append(manyURLs, fmt.Sprint("http://127.0.0.1:", 70000+port))
 	}
-	for _, urls := range [][]string{{"http://127.0.0.1:238000"}, {"http://user:word@127.0.0.1:99999?a#b"}, {"unix:name"}, many} {
+	for _, urls := range [][]string{{"http://127.0.0.1:238000"}, {"http://user:word@127.0.0.1:99999?a#b"}, {"unix:name"}, manyURLs} {
 		harness.Call(c.Case, c.Cluster.MemberAdd, &pb.MemberAddRequest{PeerURLs: urls, IsLearner: true})
 	}
 	// MemberUpdate stores a URL as it is given, and does not parse those of the member that applies it.
 	added := harness.Call(c.Case, c.Cluster.MemberAdd, &pb.MemberAddRequest{PeerURLs: []string{"http://127.0.0.1:99998"}, IsLearner: true})
 	harness.Call(c.Case, c.Cluster.MemberUpdate, &pb.MemberUpdateRequest{ID: added.Member.ID, PeerURLs: []string{" HTTP://" + harness.FreePort(c.T)}})
-	harness.Call(c.Case, c.Cluster.MemberUpdate, &pb.MemberUpdateRequest{ID: own, PeerURLs: []string{"", "no\nURL, é"}})
+	harness.Call(c.Case, c.Cluster.MemberUpdate, &pb.MemberUpdateRequest{ID: memberID, PeerURLs: []string{"", "no\nURL, é"}})
 }
 
 func storeUnusualRows(c *Case) {

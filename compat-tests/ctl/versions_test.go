@@ -40,7 +40,7 @@ func eachRelease(t *testing.T, kinds []harness.Kind, body func(t *testing.T, kin
 	}
 }
 
-func etchedutlSays(t *testing.T, args ...string) string {
+func etchedutlOutput(t *testing.T, args ...string) string {
 	t.Helper()
 	stdout, stderr, code := execute(t, "etchedutl", args...)
 	require.Zero(t, code, "%s%s", stdout, stderr)
@@ -59,8 +59,8 @@ func populate(c *Case) {
 	c.Must("auth", "enable")
 }
 
-// holdings is what a populated server of any release has. It needs a quorum.
-func holdings(t *testing.T, s *harness.Server) string {
+// storedState is what a populated server of any release has. It needs a quorum.
+func storedState(t *testing.T, s *harness.Server) string {
 	t.Helper()
 	c := caseOn(t, s)
 	var login *pb.AuthenticateResponse
@@ -83,10 +83,10 @@ func holdings(t *testing.T, s *harness.Server) string {
 	return fmt.Sprint(hash.Hash, hash.Header.Revision, hash.CompactRevision, ids, users.Users)
 }
 
-func allHold(t *testing.T, members []*harness.Server, want string) {
+func requireAllHaveState(t *testing.T, members []*harness.Server, want string) {
 	t.Helper()
 	for _, s := range members {
-		require.Equal(t, want, holdings(t, s), "%s (%s)", s.Name(), s.Kind)
+		require.Equal(t, want, storedState(t, s), "%s (%s)", s.Name(), s.Kind)
 	}
 }
 
@@ -96,11 +96,11 @@ func hasClusterVersion(t *testing.T, s *harness.Server, kind harness.Kind) bool 
 	if s.Secured != nil {
 		transport.TLSClientConfig = s.Secured.Authority.Trusting(t, s.Secured.Own)
 	}
-	answer, err := (&http.Client{Transport: transport}).Get(s.URL() + "/version")
+	response, err := (&http.Client{Transport: transport}).Get(s.URL() + "/version")
 	require.NoError(t, err)
-	defer answer.Body.Close()
+	defer response.Body.Close()
 	var text strings.Builder
-	require.NoError(t, answer.Write(&text))
+	require.NoError(t, response.Write(&text))
 	return strings.Contains(text.String(), `"etcdcluster":"`+strings.TrimPrefix(string(kind), "etcd-"))
 }
 
@@ -115,16 +115,16 @@ func awaitClusterVersion(t *testing.T, members []*harness.Server, kind harness.K
 func withClientTLS(t *testing.T) (*harness.ClientTLS, []string) {
 	t.Helper()
 	authority := harness.NewAuthority(t)
-	own := authority.Sign(t, "server")
+	cert := authority.Sign(t, "server")
 	return &harness.ClientTLS{Authority: authority, Own: authority.Sign(t, "")}, []string{
-		"--listen-client-urls=https://<client>", "--advertise-client-urls=https://<client>", "--cert-file=" + own.CertFile,
-		"--key-file=" + own.KeyFile, "--client-cert-auth", "--trusted-ca-file=" + authority.File}
+		"--listen-client-urls=https://<client>", "--advertise-client-urls=https://<client>", "--cert-file=" + cert.CertFile,
+		"--key-file=" + cert.KeyFile, "--client-cert-auth", "--trusted-ca-file=" + authority.File}
 }
 
 func securedSource(t *testing.T, kind harness.Kind, flags ...string) *Case {
 	t.Helper()
-	secured, more := withClientTLS(t)
-	s := harness.Start(t, kind, slices.Concat(flags, more, []string{"--bcrypt-cost=4"})...)
+	secured, extra := withClientTLS(t)
+	s := harness.Start(t, kind, slices.Concat(flags, extra, []string{"--bcrypt-cost=4"})...)
 	s.Secured = secured
 	return caseOn(t, s)
 }
@@ -134,8 +134,8 @@ func oldCluster(t *testing.T, kind harness.Kind, flags ...string) []*harness.Ser
 	t.Helper()
 	authority := harness.NewAuthority(t)
 	pair := authority.Sign(t, "peer")
-	secured, more := withClientTLS(t)
-	flags = append(flags, more...)
+	secured, extra := withClientTLS(t)
+	flags = append(flags, extra...)
 	members := harness.StartCluster(t, []harness.Kind{kind, kind, kind}, append(flags, "--bcrypt-cost=4", "--snapshot-count=8",
 		"--peer-cert-file="+pair.CertFile, "--peer-key-file="+pair.KeyFile, "--peer-trusted-ca-file="+authority.File,
 		"--peer-client-cert-auth", "--experimental-watch-progress-notify-interval=5s")...).Members
@@ -147,16 +147,16 @@ func oldCluster(t *testing.T, kind harness.Kind, flags ...string) []*harness.Ser
 	return members
 }
 
-// handBack gives a stopped member of etched a directory for this release, and returns what the command says.
-func handBack(t *testing.T, s *harness.Server, kind harness.Kind) string {
+// migrateBack gives a stopped member of etched a directory for this release, and returns what the command says.
+func migrateBack(t *testing.T, s *harness.Server, kind harness.Kind) string {
 	t.Helper()
-	said := etchedutlSays(t, "migrate", "--to", string(kind), "--data-dir", s.DataDir, "--out-dir", s.DataDir+".back")
-	require.Contains(t, said, "wrote a data directory for "+string(kind)+": ")
+	output := etchedutlOutput(t, "migrate", "--to", string(kind), "--data-dir", s.DataDir, "--out-dir", s.DataDir+".back")
+	require.Contains(t, output, "wrote a data directory for "+string(kind)+": ")
 	s.Kind, s.DataDir = kind, s.DataDir+".back"
-	return said
+	return output
 }
 
-func becomeEtched(t *testing.T, members []*harness.Server) {
+func switchToEtched(t *testing.T, members []*harness.Server) {
 	t.Helper()
 	for _, s := range members {
 		s.Stop(t)
@@ -176,22 +176,22 @@ func TestRollingMigrationAndRollbackWorkWithHeldVersion(t *testing.T) {
 			if s.Kind == kind {
 				s.Kind = harness.Etched
 			} else {
-				said := handBack(t, s, kind)
-				require.NotContains(t, said, "WARNING")
-				require.Contains(t, said, "HoldClusterVersion")
+				output := migrateBack(t, s, kind)
+				require.NotContains(t, output, "WARNING")
+				require.Contains(t, output, "HoldClusterVersion")
 			}
-			holdings(t, other)
+			storedState(t, other)
 			caseOn(t, other).Must(asRoot, "put", fmt.Sprint("step", step), "v", "--lease=4d2")
 			caseOn(t, other).Must(asRoot, "user", "add", fmt.Sprintf("user%d:word", step))
 			s.Restart(t)
-			allHold(t, members, holdings(t, other))
+			requireAllHaveState(t, members, storedState(t, other))
 			if step == 2 {
 				// Each new leader asks for the versions at once.
 				for _, next := range members[1:] {
 					status := caseOn(t, next).Must(asRoot, "endpoint", "status")
 					caseOn(t, members[0]).Must(asRoot, "--endpoints", members[1].Client+","+members[2].Client,
 						"move-leader", strings.Split(status, ", ")[1])
-					allHold(t, members, holdings(t, next))
+					requireAllHaveState(t, members, storedState(t, next))
 				}
 			}
 			require.True(t, hasClusterVersion(t, s, kind))
@@ -206,34 +206,34 @@ func TestEtcd35AndEtchedSendEachOtherSnapshots(t *testing.T) {
 		members := harness.StartCluster(t, []harness.Kind{sender, sender, receiver}, "--bcrypt-cost=4", "--snapshot-count=5",
 			"--experimental-snapshot-catchup-entries=1").Members
 		awaitClusterVersion(t, members, etcd35)
-		behind := members[2]
-		behind.Stop(t)
+		lagging := members[2]
+		lagging.Stop(t)
 		populate(caseOn(t, members[0]))
 		// After a restart, neither server has the old entries in memory.
 		for _, s := range members[:2] {
 			s.Stop(t)
 		}
 		harness.RestartAll(t, members[:2])
-		want := holdings(t, members[0])
-		behind.Restart(t)
-		require.Equal(t, want, holdings(t, behind))
-		harness.Eventually(t, "a snapshot", func() bool { return strings.Contains(behind.Log(), "received and saved database snapshot") })
-		behind.Kill()
-		behind.Restart(t)
-		require.Equal(t, want, holdings(t, behind))
-		caseOn(t, behind).Must(asRoot, "lease", "revoke", "4d2")
-		allHold(t, members, holdings(t, behind))
+		want := storedState(t, members[0])
+		lagging.Restart(t)
+		require.Equal(t, want, storedState(t, lagging))
+		harness.Eventually(t, "a snapshot", func() bool { return strings.Contains(lagging.Log(), "received and saved database snapshot") })
+		lagging.Kill()
+		lagging.Restart(t)
+		require.Equal(t, want, storedState(t, lagging))
+		caseOn(t, lagging).Must(asRoot, "lease", "revoke", "4d2")
+		requireAllHaveState(t, members, storedState(t, lagging))
 	})
 }
 
 func TestRollbackWithoutHeldVersionWorksWithAllMembersStopped(t *testing.T) {
 	eachRelease(t, older, func(t *testing.T, kind harness.Kind) {
 		members := oldCluster(t, kind)
-		becomeEtched(t, members)
+		switchToEtched(t, members)
 		awaitClusterVersion(t, members, "etcd-3.7")
 		// This member has the new version only in its log, and misses a write.
 		members[0].Kill()
-		holdings(t, members[1])
+		storedState(t, members[1])
 		c := caseOn(t, members[1])
 		// The older releases skip this read when they replay a log, and then write.
 		_, err := c.KV.Txn(c.as("root"), &pb.TxnRequest{Success: []*pb.RequestOp{
@@ -241,14 +241,14 @@ func TestRollbackWithoutHeldVersionWorksWithAllMembersStopped(t *testing.T) {
 			{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte("refused"), Revision: 2}}}}})
 		require.ErrorContains(t, err, "compacted")
 		c.Must(asRoot, "put", "late", "v")
-		want := holdings(t, members[1])
+		want := storedState(t, members[1])
 		members[1].Kill()
 		for _, s := range members {
 			s.Stop(t)
-			require.Contains(t, handBack(t, s, kind), "Stop ALL members")
+			require.Contains(t, migrateBack(t, s, kind), "Stop ALL members")
 		}
 		harness.RestartAll(t, members)
-		allHold(t, members, want)
+		requireAllHaveState(t, members, want)
 		awaitClusterVersion(t, members, kind)
 	})
 }
@@ -256,7 +256,7 @@ func TestRollbackWithoutHeldVersionWorksWithAllMembersStopped(t *testing.T) {
 func TestEtcd34MigrationRequiresAllMembersStopped(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd34}, func(t *testing.T, kind harness.Kind) {
 		members := oldCluster(t, kind, "--logger=capnslog", "--enable-v2=false")
-		want, first := holdings(t, members[0]), members[0]
+		want, first := storedState(t, members[0]), members[0]
 		first.Stop(t)
 		first.Kind = harness.Etched
 		before := sums(t, first.DataDir)
@@ -264,60 +264,60 @@ func TestEtcd34MigrationRequiresAllMembersStopped(t *testing.T) {
 		unchanged(t, first.DataDir, before)
 
 		// A member that comes back as etcd 3.4 gets no entry on which it would crash.
-		becomeEtched(t, members[1:])
+		switchToEtched(t, members[1:])
 		first.Kind = kind
 		first.Begin(t)
 		harness.Within(t, time.Minute, "a refusal", func() bool { return strings.Contains(first.Log(), "version is too low") })
-		allHold(t, members[1:], want)
+		requireAllHaveState(t, members[1:], want)
 		require.True(t, first.Alive(), first.Log())
 		first.Kill()
-		becomeEtched(t, members[:1])
-		allHold(t, members, want)
+		switchToEtched(t, members[:1])
+		requireAllHaveState(t, members, want)
 	})
 }
 
 func TestMigrationKeepsMembersAndLeasesBeyondEtcd34ConsistentIndex(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd34}, func(t *testing.T, kind harness.Kind) {
 		for keys := range 2 {
-			from := sourceOf(t, kind)
-			awaitClusterVersion(t, []*harness.Server{from.Server}, kind)
+			src := sourceOf(t, kind)
+			awaitClusterVersion(t, []*harness.Server{src.Server}, kind)
 			for range keys {
-				from.Put("a", "1")
+				src.Put("a", "1")
 			}
-			from.Grant(7, 600)
-			from.Must("member", "add", "y", "--learner", "--peer-urls=http://"+harness.FreePort(t))
-			want := from.Must("member", "list") + from.Must("lease", "list")
-			becomeEtched(t, []*harness.Server{from.Server})
-			from.Must("put", "b", "2", "--lease=7")
-			require.Equal(t, want, from.Must("member", "list")+from.Must("lease", "list"))
+			src.Grant(7, 600)
+			src.Must("member", "add", "y", "--learner", "--peer-urls=http://"+harness.FreePort(t))
+			want := src.Must("member", "list") + src.Must("lease", "list")
+			switchToEtched(t, []*harness.Server{src.Server})
+			src.Must("put", "b", "2", "--lease=7")
+			require.Equal(t, want, src.Must("member", "list")+src.Must("lease", "list"))
 		}
 	})
 }
 
 func TestOlderEtcdDataRoundTripsViaCopySnapshotAndBackup(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd34, etcd35, etcd36}, func(t *testing.T, kind harness.Kind) {
-		from, folder := securedSource(t, kind), t.TempDir()
-		populate(from)
+		src, folder := securedSource(t, kind), t.TempDir()
+		populate(src)
 		// A backup has no leases without keys.
-		from.Must(asRoot, "put", "seven", "v", "--lease=7")
-		want, at := holdings(t, from.Server), func(name string) string { return filepath.Join(folder, name) }
+		src.Must(asRoot, "put", "seven", "v", "--lease=7")
+		want, pathOf := storedState(t, src.Server), func(name string) string { return filepath.Join(folder, name) }
 		peer := "--initial-advertise-peer-urls=" + harness.AdvertisedPeer
-		etchedutlSays(t, append([]string{"migrate", "--from", from.Server.URL(), asRoot, "--data-dir", at("copy"), peer}, from.Server.Secured.Flags()...)...)
-		own := etched(t, "--data-dir", at("copy"))
-		require.Equal(t, want, holdings(t, own.Server))
-		own.Must(asRoot, "snapshot", "save", at("file"))
-		backup := backups{place: at("place")}
-		backup.run(t, own.Server.URL(), asRoot)
+		etchedutlOutput(t, append([]string{"migrate", "--from", src.Server.URL(), asRoot, "--data-dir", pathOf("copy"), peer}, src.Server.Secured.Flags()...)...)
+		etchedMember := etched(t, "--data-dir", pathOf("copy"))
+		require.Equal(t, want, storedState(t, etchedMember.Server))
+		etchedMember.Must(asRoot, "snapshot", "save", pathOf("file"))
+		backup := backups{place: pathOf("place")}
+		backup.run(t, etchedMember.Server.URL(), asRoot)
 		backup.stores(t, 2)
-		for _, command := range [][]string{{"snapshot", "restore", at("file")}, {"backup", "restore", "--from", at("place")}} {
-			data := at(command[0])
-			etchedutlSays(t, append(command, "--to", string(kind), "--data-dir", data, peer, "--initial-cluster=default="+harness.AdvertisedPeer)...)
-			back := securedSource(t, kind, "--data-dir", data)
-			require.Equal(t, want, holdings(t, back.Server))
-			back.Must(asRoot, "put", "again", "v")
-			again := holdings(t, back.Server)
-			becomeEtched(t, []*harness.Server{back.Server})
-			require.Equal(t, again, holdings(t, back.Server))
+		for _, command := range [][]string{{"snapshot", "restore", pathOf("file")}, {"backup", "restore", "--from", pathOf("place")}} {
+			data := pathOf(command[0])
+			etchedutlOutput(t, append(command, "--to", string(kind), "--data-dir", data, peer, "--initial-cluster=default="+harness.AdvertisedPeer)...)
+			rolledBack := securedSource(t, kind, "--data-dir", data)
+			require.Equal(t, want, storedState(t, rolledBack.Server))
+			rolledBack.Must(asRoot, "put", "again", "v")
+			restoredState := storedState(t, rolledBack.Server)
+			switchToEtched(t, []*harness.Server{rolledBack.Server})
+			require.Equal(t, restoredState, storedState(t, rolledBack.Server))
 		}
 	})
 }
@@ -326,30 +326,30 @@ func TestV2KeysAreDroppedOnlyWithConsent(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd34, etcd35}, func(t *testing.T, kind harness.Kind) {
 		// The key is in the log, or in a file of a snapshot.
 		for _, count := range []string{"1000", "2"} {
-			from := sourceOf(t, kind, "--enable-v2", "--snapshot-count", count)
-			data := from.Server.DataDir
+			src := sourceOf(t, kind, "--enable-v2", "--snapshot-count", count)
+			data := src.Server.DataDir
 			stopAfter := func(method string) {
 				for _, call := range [][2]string{{method, "/v2/keys/net/config?value=x"}, {http.MethodGet, "/v2/keys/?quorum=true"}} {
 					for range 4 {
-						caseOn(t, from.Server).Put("a", "1")
+						caseOn(t, src.Server).Put("a", "1")
 					}
-					request, err := http.NewRequest(call[0], from.Server.URL()+call[1], nil)
+					request, err := http.NewRequest(call[0], src.Server.URL()+call[1], nil)
 					require.NoError(t, err)
 					request.Close = true
-					answer, err := http.DefaultClient.Do(request)
+					response, err := http.DefaultClient.Do(request)
 					require.NoError(t, err)
-					answer.Body.Close()
-					require.Less(t, answer.StatusCode, 300)
+					response.Body.Close()
+					require.Less(t, response.StatusCode, 300)
 				}
-				from.Server.Stop(t)
+				src.Server.Stop(t)
 			}
 			stopAfter(http.MethodPut)
 			require.Contains(t, refusal(t, data), "/net/config")
-			consent := filepath.Join(data, "member", "drop-v2-data")
-			require.NoError(t, os.WriteFile(consent, nil, 0o600))
-			etchedutlSays(t, "migrate", "--check", "--data-dir", data)
-			require.NoError(t, os.Remove(consent))
-			from.Server.Restart(t)
+			markerFile := filepath.Join(data, "member", "drop-v2-data")
+			require.NoError(t, os.WriteFile(markerFile, nil, 0o600))
+			etchedutlOutput(t, "migrate", "--check", "--data-dir", data)
+			require.NoError(t, os.Remove(markerFile))
+			src.Server.Restart(t)
 			stopAfter(http.MethodDelete)
 			require.Equal(t, "a\n1\n", etched(t, "--data-dir", data).Must("get", "a"))
 		}
@@ -376,12 +376,12 @@ func TestLoginAtJWTMemberCreatesNoSimpleToken(t *testing.T) {
 		cluster := harness.PrepareCluster(t, []harness.Kind{kind, harness.Etched}, "--bcrypt-cost=4", "--election-timeout=4000")
 		cluster.Members[0].SetEnv("ETCD_AUTH_TOKEN=jwt,sign-method=HS256,priv-key=" + key)
 		cluster.Begin(t)
-		old, own := caseOn(t, cluster.Members[0]), caseOn(t, cluster.Members[1])
-		populate(old)
-		old.as("root")
-		_, err := own.KV.DeleteRange(own.as("root"), deleteAll)
+		etcdMember, etchedMember := caseOn(t, cluster.Members[0]), caseOn(t, cluster.Members[1])
+		populate(etcdMember)
+		etcdMember.as("root")
+		_, err := etchedMember.KV.DeleteRange(etchedMember.as("root"), deleteAll)
 		require.NoError(t, err)
-		_, err = own.KV.DeleteRange(metadata.AppendToOutgoingContext(own.Context(), "token", ".1"), deleteAll)
+		_, err = etchedMember.KV.DeleteRange(metadata.AppendToOutgoingContext(etchedMember.Context(), "token", ".1"), deleteAll)
 		require.ErrorContains(t, err, "invalid auth token")
 	})
 }

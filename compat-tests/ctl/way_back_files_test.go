@@ -19,23 +19,23 @@ import (
 func stoppedEtched(t *testing.T) string {
 	t.Helper()
 	harness.NeedsEtched(t)
-	own := etched(t)
-	own.Put("a", "1")
-	own.Server.Stop(t)
-	return own.Server.DataDir
+	etchedMember := etched(t)
+	etchedMember.Put("a", "1")
+	etchedMember.Server.Stop(t)
+	return etchedMember.Server.DataDir
 }
 
 // scriptIn runs shell commands in a directory. $0 is etchedutl.
-func scriptIn(t *testing.T, dir, script string, through ...string) {
+func scriptIn(t *testing.T, dir, script string, wrapper ...string) {
 	t.Helper()
-	words := append(through, "sh", "-ec", script, harness.Binary("etchedutl"))
-	command := exec.Command(words[0], words[1:]...)
+	args := append(wrapper, "sh", "-ec", script, harness.Binary("etchedutl"))
+	command := exec.Command(args[0], args[1:]...)
 	command.Dir = dir
 	output, err := command.CombinedOutput()
 	require.NoError(t, err, "%s: %s", script, output)
 }
 
-func servesKeyA(t *testing.T, kind harness.Kind, data string) {
+func requireKeyA(t *testing.T, kind harness.Kind, data string) {
 	t.Helper()
 	c := sourceOf(t, kind, "--data-dir", data)
 	require.Equal(t, "a\n1\n", c.Must("get", "a"))
@@ -55,20 +55,20 @@ func TestRollbackAsRootKeepsOwnerAndMountPoints(t *testing.T) {
 		umount mounted/member/wal; mv -T volume mounted/member/wal`, "unshare", "--mount")
 	require.NoError(t, filepath.Walk(top, func(path string, info fs.FileInfo, err error) error {
 		require.NoError(t, err)
-		found := info.Sys().(*syscall.Stat_t)
-		require.Equal(t, [2]uint32{1234, 5678}, [2]uint32{found.Uid, found.Gid}, path)
+		stat := info.Sys().(*syscall.Stat_t)
+		require.Equal(t, [2]uint32{1234, 5678}, [2]uint32{stat.Uid, stat.Gid}, path)
 		return nil
 	}))
-	servesKeyA(t, harness.Etcd, top+"/mounted")
+	requireKeyA(t, harness.Etcd, top+"/mounted")
 }
 
 func TestRollbackAcceptsVolumeRootAsOutDir(t *testing.T) {
 	t.Parallel()
 	out := t.TempDir()
 	require.NoError(t, os.Mkdir(out+"/lost+found", 0o700))
-	etchedutlSays(t, "migrate", "--to", "etcd", "--data-dir", stoppedEtched(t), "--out-dir", out)
+	etchedutlOutput(t, "migrate", "--to", "etcd", "--data-dir", stoppedEtched(t), "--out-dir", out)
 	require.DirExists(t, out+"/lost+found")
-	servesKeyA(t, harness.Etcd, out)
+	requireKeyA(t, harness.Etcd, out)
 }
 
 func TestInPlaceRollbackKeepsSymlinksAndIsRepeatable(t *testing.T) {
@@ -84,17 +84,17 @@ func TestInPlaceRollbackKeepsSymlinksAndIsRepeatable(t *testing.T) {
 			require.NoError(t, os.Symlink(target, link))
 			scriptIn(t, data, "touch member/wal/foreign")
 			command := []string{"migrate", "--to", string(kind), "--in-place", "--data-dir", data}
-			etchedutlSays(t, command...)
-			found, err := os.Readlink(link)
+			etchedutlOutput(t, command...)
+			linkTarget, err := os.Readlink(link)
 			require.NoError(t, err)
-			require.Equal(t, target, found)
+			require.Equal(t, target, linkTarget)
 
 			scriptIn(t, data, row[1])
 			require.Contains(t, refusal(t, data), "was interrupted")
-			require.Contains(t, etchedutlSays(t, command...), "wal/wal.etched")
+			require.Contains(t, etchedutlOutput(t, command...), "wal/wal.etched")
 			require.FileExists(t, data+"/member/wal/foreign")
-			servesKeyA(t, kind, data)
-			servesKeyA(t, harness.Etched, data)
+			requireKeyA(t, kind, data)
+			requireKeyA(t, harness.Etched, data)
 			require.NoError(t, os.Remove(link))
 			require.NoError(t, os.Rename(target, link))
 		}

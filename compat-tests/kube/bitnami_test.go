@@ -46,13 +46,13 @@ const peerAutoTLS = peerTLS + ",auth.peer.useAutoTLS=true"
 func TestHelmRejectsMoveFromBitnamiThatLosesMembersOrSettings(t *testing.T) {
 	harness.Needs(t, longMoves)
 	Plain.OnEtched(t, func(c *Case) {
-		refuses := func(want string, values ...string) {
+		expectRefusal := func(want string, values ...string) {
 			c.Helper()
 			c.helmRefuses(want, "install", append([]string{fromBitnami, peerAutoTLS, patient}, values...)...)
 		}
-		refuses("would not get the volume claim data-store-etcd-0")
+		expectRefusal("would not get the volume claim data-store-etcd-0")
 		c.setMembers(true, true, true)
-		refuses("no member would get the volume claim data-store-etcd-1", "replicaCount=1")
+		expectRefusal("no member would get the volume claim data-store-etcd-1", "replicaCount=1")
 
 		var variables []Object
 		for _, line := range bitnamiVariables() {
@@ -76,28 +76,28 @@ func TestHelmRejectsMoveFromBitnamiThatLosesMembersOrSettings(t *testing.T) {
 		}
 		setPod(Object{"preStop": Object{"exec": Object{"command": []string{"/opt/bitnami/scripts/etcd/prestop.sh"}}}})
 		c.helmRefuses("is a pod of Bitnami's chart", "install")
-		refuses("removeMemberOnContainerTermination=false")
+		expectRefusal("removeMemberOnContainerTermination=false")
 		setPod(nil)
-		refuses("belong to the user 1001", "podSecurityContext.runAsUser=7")
-		refuses("has replicaCount=3", "replicaCount=1")
-		refuses("needs ETCD_INITIAL_ADVERTISE_PEER_URLS", "clusterDomain=other")
-		refuses("needs ETCD_AUTO_COMPACTION_RETENTION=0", "autoCompactionRetention=8h")
-		refuses("needs ETCD_AUTH_TOKEN=" + jwt)
+		expectRefusal("belong to the user 1001", "podSecurityContext.runAsUser=7")
+		expectRefusal("has replicaCount=3", "replicaCount=1")
+		expectRefusal("needs ETCD_INITIAL_ADVERTISE_PEER_URLS", "clusterDomain=other")
+		expectRefusal("needs ETCD_AUTO_COMPACTION_RETENTION=0", "autoCompactionRetention=8h")
+		expectRefusal("needs ETCD_AUTH_TOKEN=" + jwt)
 		create("secrets", fullName+"-jwt-token", "stringData", Object{"jwt-token.pem": "key"})
-		refuses("would lose the variable ETCD_ELECTION_TIMEOUT", "--set-json=extraEnvVars=[]")
-		refuses("the root password is unknown")
+		expectRefusal("would lose the variable ETCD_ELECTION_TIMEOUT", "--set-json=extraEnvVars=[]")
+		expectRefusal("the root password is unknown")
 		const password, balanced = "auth.rbac.rootPassword=secret", "service.type=LoadBalancer"
-		refuses("store-etcd-1 is not ready", password)
+		expectRefusal("store-etcd-1 is not ready", password)
 		c.setMembers(true, true, false)
 
 		create("services", fullName, "spec", Object{"type": "LoadBalancer", "loadBalancerSourceRanges": []string{"192.0.2.0/24"},
 			"ports": []Object{{"name": "client", "port": 2379, "targetPort": "client"}}})
-		refuses("has service.type=LoadBalancer", password)
-		refuses(`source-ranges: "192.0.2.0/24"`, password, balanced)
+		expectRefusal("has service.type=LoadBalancer", password)
+		expectRefusal(`source-ranges: "192.0.2.0/24"`, password, balanced)
 		const ranges = `--set-json=service.annotations={"service.beta.kubernetes.io/load-balancer-source-ranges":"192.0.2.0/24"}`
 		create("persistentvolumeclaims", fullName+"-snapshotter", "spec", Object{
 			"accessModes": []string{"ReadWriteMany"}, "resources": Object{"requests": Object{"storage": "1Gi"}}})
-		refuses("would delete your snapshots", password, balanced, ranges)
+		expectRefusal("would delete your snapshots", password, balanced, ranges)
 		c.keepSnapshots()
 		c.helmDoes("install", fromBitnami, peerAutoTLS, patient, password, balanced, ranges)
 		c.expectCluster(3, "existing")
@@ -113,13 +113,13 @@ func (c *Case) keepSnapshots() {
 // startBitnami runs the init container of the way back, and then etcd 3.5 on the volume of a pod.
 func (p *pods) startBitnami(number int) {
 	p.Helper()
-	places := strings.NewReplacer("$(MY_POD_NAME)", podName(number), "0.0.0.0", podAddress(number), "/bitnami/etcd", p.volume(number))
+	replacer := strings.NewReplacer("$(MY_POD_NAME)", podName(number), "0.0.0.0", podAddress(number), "/bitnami/etcd", p.volume(number))
 	var values struct{ InitContainers []struct{ Command []string } }
-	require.NoError(p, yaml.Unmarshal([]byte(places.Replace(string(need(os.ReadFile(backToBitnami))))), &values))
+	require.NoError(p, yaml.Unmarshal([]byte(replacer.Replace(string(need(os.ReadFile(backToBitnami))))), &values))
 	command := values.InitContainers[0].Command
-	said, err := exec.Command(harness.Binary(command[0]), command[1:]...).CombinedOutput()
-	require.NoError(p, err, "%s", said)
-	variables := strings.Split(places.Replace(strings.Join(bitnamiVariables(), "\n")), "\n")
+	output, err := exec.Command(harness.Binary(command[0]), command[1:]...).CombinedOutput()
+	require.NoError(p, err, "%s", output)
+	variables := strings.Split(replacer.Replace(strings.Join(bitnamiVariables(), "\n")), "\n")
 	p.running[number] = p.launch(podName(number), &process{program: harness.Binary(string(etcd35)), flags: []string{"--bcrypt-cost=4"}, env: variables})
 }
 
@@ -180,28 +180,28 @@ func TestBitnamiReleaseKeepsClaimsServiceAndPassword(t *testing.T) {
 
 func (c *Case) moveRelease(chart string) {
 	bitnami := func(flags ...string) {
-		said, err := helm(c, append([]string{"upgrade", "--install", release, chart, "--reset-values", "--no-hooks", "--set=replicaCount=3",
+		output, err := helm(c, append([]string{"upgrade", "--install", release, chart, "--reset-values", "--no-hooks", "--set=replicaCount=3",
 			"--set=disasterRecovery.enabled=true",
 			"--kubeconfig=" + c.kubeconfig(c, c.Namespace, c.admin), "--namespace=" + c.Namespace}, flags...)...)
-		require.NoError(c, err, "%s: %s", chart, said)
+		require.NoError(c, err, "%s: %s", chart, output)
 	}
 	orphan := func() {
-		set := c.Path("apps/v1", "statefulsets", fullName)
-		c.Must(http.StatusOK, http.MethodDelete, query(set, "propagationPolicy", "Orphan"), nil)
-		c.Eventually("the StatefulSet is gone", func() bool { return c.Ask(http.MethodGet, set, nil).Code == http.StatusNotFound })
+		statefulSet := c.Path("apps/v1", "statefulsets", fullName)
+		c.Must(http.StatusOK, http.MethodDelete, query(statefulSet, "propagationPolicy", "Orphan"), nil)
+		c.Eventually("the StatefulSet is gone", func() bool { return c.Ask(http.MethodGet, statefulSet, nil).Code == http.StatusNotFound })
 	}
-	kept := func() []string {
-		found := []string{c.rootPassword(), textAt(c.Get(c.Path("v1", "services", fullName)), "spec", "clusterIP")}
+	preservedState := func() []string {
+		state := []string{c.rootPassword(), textAt(c.Get(c.Path("v1", "services", fullName)), "spec", "clusterIP")}
 		for _, claim := range listAt(c.Get(c.Path("v1", "persistentvolumeclaims")), "items") {
 			require.Nil(c, at(claim, "metadata", "deletionTimestamp"))
-			found = append(found, textAt(claim, "metadata", "uid"))
+			state = append(state, textAt(claim, "metadata", "uid"))
 		}
-		return found
+		return state
 	}
 	const password = "--set=auth.rbac.rootPassword=secret"
 	bitnami(password)
 	c.awaitRollout(0)
-	before := kept()
+	before := preservedState()
 	if at(container(c.Get(c.Path("apps/v1", "statefulsets", fullName))), "lifecycle") != nil {
 		c.helmRefuses("has a hook", "upgrade", fromBitnami)
 		bitnami(password, "--set=removeMemberOnContainerTermination=false")
@@ -210,27 +210,28 @@ func (c *Case) moveRelease(chart string) {
 	c.helmRefuses("would delete your snapshots", "upgrade", "--reset-values", fromBitnami)
 	c.keepSnapshots()
 	// The oldest charts have no key.
-	keys := func() (found []any) {
+	keys := func() (values []any) {
 		for _, secret := range listAt(c.Get(query(c.Path("v1", "secrets"), "fieldSelector", "metadata.name="+fullName+"-jwt-token")), "items") {
-			found = append(found, at(secret, "data"))
+			values = append(values, at(secret, "data"))
 		}
-		return found
+		return values
 	}
 	keysBefore := keys()
 	c.helmRefuses("the values are compatible", "upgrade", "--reset-values", fromBitnami)
 	orphan()
 	c.helmDoes("upgrade", "--reset-values", fromBitnami)
 	c.awaitRollout(2)
-	require.Equal(c, before, kept())
+	require.Equal(c, before, preservedState())
 	require.Equal(c, keysBefore, keys())
 	orphan()
 	bitnami(password, "--values="+backToBitnami)
 	c.awaitRollout(2)
-	require.Equal(c, before, kept())
+	require.Equal(c, before, preservedState())
 }
 
-// awaitRollout makes new pods ready until all three are new. At least `least` pods must be ready behind the service all the time.
-func (c *Case) awaitRollout(least int) {
+// awaitRollout makes new pods ready until all three are new.
+// At least `minReady` pods must be ready behind the service all the time.
+func (c *Case) awaitRollout(minReady int) {
 	c.Helper()
 	var labels []string
 	for name, value := range at(c.Get(c.Path("v1", "services", fullName)), "spec", "selector").(Object) {
@@ -246,9 +247,9 @@ func (c *Case) awaitRollout(least int) {
 			c.Ask(http.MethodPatch, c.Path("v1", "pods", textAt(pod, "metadata", "name"))+"/status",
 				patch{mergePatch, `{"status":{"phase":"Running","conditions":[{"type":"Ready","status":"True"}]}}`})
 		}
-		require.GreaterOrEqual(c, ready, least)
-		set := c.Get(c.Path("apps/v1", "statefulsets", fullName))
-		return at(set, "status", "observedGeneration") == at(set, "metadata", "generation") &&
-			fmt.Sprint(ready, at(set, "status", "updatedReplicas"), at(set, "status", "readyReplicas")) == "3 3 3"
+		require.GreaterOrEqual(c, ready, minReady)
+		statefulSet := c.Get(c.Path("apps/v1", "statefulsets", fullName))
+		return at(statefulSet, "status", "observedGeneration") == at(statefulSet, "metadata", "generation") &&
+			fmt.Sprint(ready, at(statefulSet, "status", "updatedReplicas"), at(statefulSet, "status", "readyReplicas")) == "3 3 3"
 	})
 }

@@ -38,21 +38,21 @@ func TestHelmChartRestoresFromBackupAndSnapshot(t *testing.T) {
 		client := p.client("root", "secret")
 		backup, folder := p.backUp()
 		p.put(client, "in the backup")
-		wanted := need(client.Get(p.context(), "in the backup")).Header
-		harness.Within(t, Deadline, "the backup has the key", func() bool { return p.isBackedUp(folder, wanted.Revision) })
+		want := need(client.Get(p.context(), "in the backup")).Header
+		harness.Within(t, Deadline, "the backup has the key", func() bool { return p.isBackedUp(folder, want.Revision) })
 		p.put(client, "in the snapshot")
 		require.NoError(t, os.Mkdir(filepath.Join(p.dir, "snapshots"), 0o755))
-		said, err := exec.Command(harness.Binary("etcdctl"), "--endpoints=http://"+podAddress(0)+":2379", "--user=root:secret",
+		output, err := exec.Command(harness.Binary("etcdctl"), "--endpoints=http://"+podAddress(0)+":2379", "--user=root:secret",
 			"--dial-timeout=60s", "snapshot", "save", filepath.Join(p.dir, "snapshots", "saved.db")).CombinedOutput()
-		require.NoError(t, err, "%s", said)
+		require.NoError(t, err, "%s", output)
 		p.put(client, "lost")
 		backup.Stop(t)
 
-		p.restore(append(values, "restore.name=first", fmt.Sprint("restore.revision=", wanted.Revision)))
+		p.restore(append(values, "restore.name=first", fmt.Sprint("restore.revision=", want.Revision)))
 		p.expectKeys("in the backup")
-		now := need(p.client("root", "secret").Get(p.context(), "in the backup")).Header
-		require.Greater(t, now.Revision, int64(1_000_000_000))
-		require.NotEqual(t, wanted.ClusterId, now.ClusterId)
+		current := need(p.client("root", "secret").Get(p.context(), "in the backup")).Header
+		require.Greater(t, current.Revision, int64(1_000_000_000))
+		require.NotEqual(t, want.ClusterId, current.ClusterId)
 
 		p.restore(append(values, "restore.name=second", fromSnapshot))
 		p.expectKeys("in the backup", "in the snapshot")
@@ -103,14 +103,14 @@ func (p *pods) restore(values []string) {
 }
 
 // expectKeys waits for all members, and checks that the store has exactly these keys.
-func (p *pods) expectKeys(wanted ...string) {
+func (p *pods) expectKeys(want ...string) {
 	p.Helper()
 	p.awaitReady(0, 1, 2)
 	var keys []string
 	for _, pair := range need(p.client("root", "secret").Get(p.context(), "", clientv3.WithPrefix())).Kvs {
 		keys = append(keys, string(pair.Key))
 	}
-	require.Equal(p, wanted, keys)
+	require.Equal(p, want, keys)
 }
 
 //test:long
@@ -157,7 +157,7 @@ func (c *Case) finishJobs(name string, numbers ...int) {
 
 func (c *Case) expectDataDir(folder string) {
 	c.Helper()
-	set := c.Get(c.Path("apps/v1", "statefulsets", fullName))
-	require.Contains(c, listAt(container(set), "env"), Object{"name": "ETCD_DATA_DIR", "value": folder})
-	require.EqualValues(c, 3, at(set, "spec", "replicas"))
+	statefulSet := c.Get(c.Path("apps/v1", "statefulsets", fullName))
+	require.Contains(c, listAt(container(statefulSet), "env"), Object{"name": "ETCD_DATA_DIR", "value": folder})
+	require.EqualValues(c, 3, at(statefulSet, "spec", "replicas"))
 }

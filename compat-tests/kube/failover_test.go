@@ -18,8 +18,8 @@ import (
 	"etched.local/compat-tests/support/harness"
 )
 
-// leadElsewhere returns the leader, which is not the member of the apiserver.
-func (c *Case) leadElsewhere() (leader *harness.Server) {
+// moveLeaderAway makes sure that the apiserver's member does not lead, and returns the leader.
+func (c *Case) moveLeaderAway() (leader *harness.Server) {
 	c.Helper()
 	clients := map[*harness.Server]*clientv3.Client{}
 	for _, s := range c.Members {
@@ -47,46 +47,46 @@ func (c *Case) leadElsewhere() (leader *harness.Server) {
 
 // KUBE_KILLS=20 measures both servers, and prints the figures with -v.
 func TestApiserverOnFollowerSeesNoErrorsWhenLeaderIsKilled(t *testing.T) {
-	measured, kills := kinds, 2
+	storeKinds, kills := kinds, 2
 	if number, err := strconv.Atoi(os.Getenv("KUBE_KILLS")); err == nil {
 		kills = number
 	} else {
-		measured = []harness.Kind{harness.Etched}
+		storeKinds = []harness.Kind{harness.Etched}
 	}
 	cluster := func(t *testing.T, kind harness.Kind) *Cluster { return start(t, kind, Options{Members: 3}) }
 	t.Parallel()
-	onEach(t, measured, func(c *Case) {
-		var running sync.WaitGroup
-		var ends atomic.Bool
+	onEach(t, storeKinds, func(c *Case) {
+		var wg sync.WaitGroup
+		var stopped atomic.Bool
 		var failed atomic.Int64
-		made, slowest := make([]atomic.Int64, 4), make([]time.Duration, 4)
-		for writer := range made {
-			running.Go(func() {
-				for n := 0; !ends.Load(); n++ {
-					began, object := time.Now(), configMap(fmt.Sprintf("w%d-%d", writer, n), "1")
-					answer, err := c.Apiserver().Ask(c.Context(), http.MethodPost, c.ConfigMaps(), object)
-					slowest[writer] = max(slowest[writer], time.Since(began))
-					if err == nil && answer.Code == http.StatusCreated {
-						made[writer].Add(1)
+		created, slowest := make([]atomic.Int64, 4), make([]time.Duration, 4)
+		for writer := range created {
+			wg.Go(func() {
+				for n := 0; !stopped.Load(); n++ {
+					start, object := time.Now(), configMap(fmt.Sprintf("w%d-%d", writer, n), "1")
+					response, err := c.Apiserver().Ask(c.Context(), http.MethodPost, c.ConfigMaps(), object)
+					slowest[writer] = max(slowest[writer], time.Since(start))
+					if err == nil && response.Code == http.StatusCreated {
+						created[writer].Add(1)
 					} else {
 						failed.Add(1)
 					}
 				}
 			})
 		}
-		defer running.Wait()
-		defer ends.Store(true)
+		defer wg.Wait()
+		defer stopped.Store(true)
 		for range kills {
-			leader := c.leadElsewhere()
+			leader := c.moveLeaderAway()
 			leader.Kill()
-			for writer := range made {
-				before := made[writer].Load()
-				c.Eventually("writes go on", func() bool { return made[writer].Load() >= before+3 })
+			for writer := range created {
+				before := created[writer].Load()
+				c.Eventually("writes go on", func() bool { return created[writer].Load() >= before+3 })
 			}
 			leader.Restart(c)
 		}
-		ends.Store(true)
-		running.Wait()
+		stopped.Store(true)
+		wg.Wait()
 		c.Logf("%s, %d kills: %d requests failed, the slowest took %v", c.Kind, kills, failed.Load(), slices.Max(slowest))
 		if c.Store.Real() {
 			c.ForgiveComplaints()

@@ -19,16 +19,16 @@ func TestStoreFilledByEventsAcceptsWritesAfterTheyExpire(t *testing.T) {
 	options := Options{StoreFlags: []string{"--quota-backend-bytes=8000000", "--feature-gates=CompactNearQuota=true"}}
 	cluster := func(t *testing.T, kind harness.Kind) *Cluster { return start(t, kind, options) }
 	onEach(t, []harness.Kind{harness.Etched}, func(c *Case) {
-		events, noise := resources[1], make([]byte, 150_000)
+		events, payload := resources[1], make([]byte, 150_000)
 		for i := 0; ; i++ {
 			require.Less(c, i, 200, "the store is not full")
-			_, _ = rand.Read(noise)
-			event := events.object(c, itemName(i), base64.StdEncoding.EncodeToString(noise))
-			answer := c.Ask(http.MethodPost, events.path(c), event)
-			if strings.Contains(string(answer.Body), "database space exceeded") {
+			_, _ = rand.Read(payload)
+			event := events.object(c, itemName(i), base64.StdEncoding.EncodeToString(payload))
+			response := c.Ask(http.MethodPost, events.path(c), event)
+			if strings.Contains(string(response.Body), "database space exceeded") {
 				break
 			}
-			require.Equal(c, http.StatusCreated, answer.Code)
+			require.Equal(c, http.StatusCreated, response.Code)
 		}
 		create := func() int { return c.Ask(http.MethodPost, c.ConfigMaps(), configMap("after", "1")).Code }
 		require.Equal(c, http.StatusInternalServerError, create())

@@ -20,9 +20,9 @@ import (
 //test:long
 func TestKubeadmKeepsEtchedThroughInitJoinUpgradeAndReset(t *testing.T) {
 	withKubeadm(t, func(first *machine) {
-		shown := regexp.MustCompile("(?s)\netcd:\n  local:\n.*?```").FindString(document("KUBERNETES.md"))
+		documented := regexp.MustCompile("(?s)\netcd:\n  local:\n.*?```").FindString(document("KUBERNETES.md"))
 		// In the shared network, connections to the first member come from its own address.
-		first.initialize(strings.TrimSuffix(shown, "```") + "    peerCertSANs: [" + first.address() + "]\n")
+		first.initialize(strings.TrimSuffix(documented, "```") + "    peerCertSANs: [" + first.address() + "]\n")
 		before := first.manifest()
 		first.expectStore(harness.Etched)
 
@@ -31,7 +31,7 @@ func TestKubeadmKeepsEtchedThroughInitJoinUpgradeAndReset(t *testing.T) {
 		require.Equal(t, 2, strings.Count(first.etcdctl("member", "list"), ", started, "))
 
 		// The next release of etched has another tag.
-		tag := regexp.MustCompile(`imageTag: (\S+)`).FindStringSubmatch(shown)[1]
+		tag := regexp.MustCompile(`imageTag: (\S+)`).FindStringSubmatch(documented)[1]
 		next := tag + ".1"
 		first.shell(strings.ReplaceAll(commands(t, "KUBERNETES.md", "kubectl -n kube-system get configmap")[0], tag, next))
 		first.upgrade()
@@ -82,14 +82,14 @@ func TestKubeadmUpgradeKeepsDocumentedStoreMigration(t *testing.T) {
 func document(name string) string { return string(need(os.ReadFile("../../docs/" + name))) }
 
 // commands are the two blocks of a document that begin with these words: for the move to etched, and for the way back.
-func commands(t *testing.T, page, beginning string) (blocks []string) {
+func commands(t *testing.T, page, prefix string) (blocks []string) {
 	t.Helper()
 	for paragraph := range strings.SplitSeq(document(page), "\n\n") {
-		if strings.HasPrefix(paragraph, "    "+beginning) {
+		if strings.HasPrefix(paragraph, "    "+prefix) {
 			blocks = append(blocks, paragraph)
 		}
 	}
-	require.Len(t, blocks, 2, "blocks that begin with %q", beginning)
+	require.Len(t, blocks, 2, "blocks that begin with %q", prefix)
 	return blocks
 }
 
@@ -225,9 +225,9 @@ func (m *machine) await(path string) (body string) {
 	m.Helper()
 	api := apiserverOf(m.first.root)
 	harness.Within(m, startDeadline, path, func() bool {
-		answer, err := api.Ask(m.Context(), http.MethodGet, path, nil)
-		body = string(answer.Body)
-		return err == nil && answer.Code == http.StatusOK
+		response, err := api.Ask(m.Context(), http.MethodGet, path, nil)
+		body = string(response.Body)
+		return err == nil && response.Code == http.StatusOK
 	})
 	return body
 }

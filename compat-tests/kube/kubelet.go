@@ -46,9 +46,9 @@ func startKubelet(t testing.TB, number int, root, first string) {
 		TB: t, name: fmt.Sprint("node-", number), root: root, loopback: fmt.Sprint("127.0.0.", number), first: first,
 		running: map[string]*process{}, started: map[string]string{}, mirrored: map[string]string{},
 	}
-	ended := make(chan struct{})
+	done := make(chan struct{})
 	go func() {
-		defer close(ended)
+		defer close(done)
 		for ; t.Context().Err() == nil; time.Sleep(2 * pollEvery) {
 			for _, name := range []string{"etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler"} {
 				k.follow(name)
@@ -56,7 +56,7 @@ func startKubelet(t testing.TB, number int, root, first string) {
 		}
 	}()
 	t.Cleanup(func() {
-		<-ended
+		<-done
 		for name, p := range k.running {
 			if t.Failed() {
 				t.Logf("the last lines of %s on %s:\n%s", name, k.name, p.LogTail(8))
@@ -110,8 +110,8 @@ func (k *kubelet) replace(name string, containers []Object) {
 	}
 	onNode := strings.NewReplacer("=/", "="+k.root+"/", "127.0.0.1:", k.loopback+":")
 	command, _ := at(containers[0], "command").([]any)
-	for _, word := range command[min(1, len(command)):] {
-		p.flags = append(p.flags, onNode.Replace(word.(string)))
+	for _, arg := range command[min(1, len(command)):] {
+		p.flags = append(p.flags, onNode.Replace(arg.(string)))
 	}
 	if err := p.launch(); err != nil {
 		k.Errorf("%s on %s: %v", name, k.name, err)
@@ -150,8 +150,8 @@ func (k *kubelet) mirror(pod Object, text []byte) bool {
 func (k *kubelet) ask(method, path string, body any) bool {
 	ctx, cancel := context.WithTimeout(k.Context(), 5*time.Second)
 	defer cancel()
-	answer, err := k.api.Ask(ctx, method, path, body)
-	return err == nil && answer.Code < http.StatusMultipleChoices
+	response, err := k.api.Ask(ctx, method, path, body)
+	return err == nil && response.Code < http.StatusMultipleChoices
 }
 
 // apiserverOf is the apiserver for the user of a node's super-admin.conf; nil until kubeadm has written that file.
@@ -165,14 +165,14 @@ func apiserverOf(root string) *Apiserver {
 		content, _ := base64.StdEncoding.DecodeString(textAt(listAt(config, list)[0], item, field))
 		return content
 	}
-	own, err := tls.X509KeyPair(decoded("users", "user", "client-certificate-data"), decoded("users", "user", "client-key-data"))
+	cert, err := tls.X509KeyPair(decoded("users", "user", "client-certificate-data"), decoded("users", "user", "client-key-data"))
 	if err != nil {
 		return nil
 	}
-	secure := &tls.Config{RootCAs: x509.NewCertPool(), Certificates: []tls.Certificate{own}}
-	secure.RootCAs.AppendCertsFromPEM(decoded("clusters", "cluster", "certificate-authority-data"))
+	tlsConfig := &tls.Config{RootCAs: x509.NewCertPool(), Certificates: []tls.Certificate{cert}}
+	tlsConfig.RootCAs.AppendCertsFromPEM(decoded("clusters", "cluster", "certificate-authority-data"))
 	return &Apiserver{
 		Address: strings.TrimPrefix(textAt(listAt(config, "clusters")[0], "cluster", "server"), "https://"),
-		client:  &http.Client{Transport: &http.Transport{TLSClientConfig: secure, ForceAttemptHTTP2: true}},
+		client:  &http.Client{Transport: &http.Transport{TLSClientConfig: tlsConfig, ForceAttemptHTTP2: true}},
 	}
 }

@@ -34,10 +34,10 @@ func followRecipe(t *testing.T, heading, launcher string) string {
 	shell.Env = []string{"PATH=" + bin + ":" + os.Getenv("PATH")}
 	output, err := shell.CombinedOutput()
 	require.NoError(t, err, "%s", output)
-	found, afterwards, _ := strings.Cut(strings.TrimSpace(string(output)), "\n")
-	require.Equal(t, filepath.Join(bin, "etcd"), afterwards)
-	require.True(t, os.SameFile(need(os.Stat(found)), need(os.Stat(harness.Binary("etched")))), found)
-	return found
+	path, rest, _ := strings.Cut(strings.TrimSpace(string(output)), "\n")
+	require.Equal(t, filepath.Join(bin, "etcd"), rest)
+	require.True(t, os.SameFile(need(os.Stat(path)), need(os.Stat(harness.Binary("etched")))), path)
+	return path
 }
 
 // launchStore starts a program with envtest's flags, and waits as envtest does.
@@ -69,8 +69,8 @@ func TestEnvtestRecipeRunsApiserverOnEtched(t *testing.T) {
 	t.Cleanup(apiserver.Kill)
 	apiserver.Start(t)
 	harness.Within(t, Deadline, "the default namespace", func() bool {
-		answer, err := apiserver.Ask(t.Context(), http.MethodGet, "/api/v1/namespaces/default", nil)
-		return err == nil && answer.Code == http.StatusOK
+		response, err := apiserver.Ask(t.Context(), http.MethodGet, "/api/v1/namespaces/default", nil)
+		return err == nil && response.Code == http.StatusOK
 	})
 	apiserver.Kill()
 	store.Stop(t)

@@ -50,17 +50,17 @@ func (s envtestSuite) measure(t *testing.T, store harness.Kind, results *waits) 
 		wantStore = followRecipe(t, "Kubernetes controllers with envtest", `echo "$TEST_ASSET_ETCD"`)
 		command.Env = append(command.Env, "TEST_ASSET_ETCD="+wantStore)
 	}
-	began := time.Now()
+	start := time.Now()
 	output, err := command.CombinedOutput()
-	took := time.Since(began)
+	took := time.Since(start)
 	require.NoError(t, err, "%s", output)
-	require.Equal(t, wantStore, printedAs(t, "store", output))
+	require.Equal(t, wantStore, labelledValue(t, "store", output))
 	results.add("envtest: the whole run", store, took)
-	results.add("envtest: only the tests", store, need(time.ParseDuration(printedAs(t, "tests", output))))
+	results.add("envtest: only the tests", store, need(time.ParseDuration(labelledValue(t, "tests", output))))
 }
 
-// printedAs returns the value of the line `label: value`.
-func printedAs(t *testing.T, label string, output []byte) string {
+// labelledValue returns the value of the line `label: value`.
+func labelledValue(t *testing.T, label string, output []byte) string {
 	t.Helper()
 	match := regexp.MustCompile(`(?m)^` + label + `: (.+)$`).FindSubmatch(output)
 	require.NotNil(t, match, "%s", output)

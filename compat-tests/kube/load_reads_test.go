@@ -28,18 +28,18 @@ const (
 	readersPerResource = 5
 )
 
-// readName is the name of the one object of each of the unwritten resources.
+// readName is the name of the one object of each of the idle resources.
 const readName = "read"
 
-// unwritten is a resource that nobody writes during the measurement.
-type unwritten struct {
+// idleResource is a resource that nobody writes during the measurement.
+type idleResource struct {
 	path string
 	// fields are what its object needs besides a name.
 	fields Object
 }
 
-// unwrittenResources returns twenty resources.
-func unwrittenResources() []unwritten {
+// idleResources returns twenty resources.
+func idleResources() []idleResource {
 	const core, apps = "/api/v1/namespaces/default/", "/apis/apps/v1/namespaces/default/"
 	const batch, networking = "/apis/batch/v1/namespaces/default/", "/apis/networking.k8s.io/v1/namespaces/default/"
 	spec := func(fields Object) Object { return Object{"spec": fields} }
@@ -49,7 +49,7 @@ func unwrittenResources() []unwritten {
 	workload := spec(Object{"selector": Object{"matchLabels": labels}, "template": template})
 	job := spec(Object{"template": spec(Object{"containers": containers, "restartPolicy": "Never"})})
 	size, modes := Object{"storage": "1Gi"}, []string{"ReadWriteOnce"}
-	return []unwritten{
+	return []idleResource{
 		{core + "secrets", nil},
 		{core + "serviceaccounts", nil},
 		{core + "pods", spec(Object{"containers": containers})},
@@ -76,8 +76,8 @@ func unwrittenResources() []unwritten {
 // readVerbs are the two kinds of consistent read. The suffix follows the path of the resource.
 var readVerbs = [...]struct{ name, suffix string }{{"GET", "/" + readName}, {"LIST", ""}}
 
-// figure is one cell of the table of consistent reads.
-type figure struct {
+// measurement is one cell of the table of consistent reads.
+type measurement struct {
 	name         string
 	milliseconds float64
 }
@@ -85,7 +85,7 @@ type figure struct {
 // readsBench measures consistent reads on one cluster.
 type readsBench struct {
 	*Case
-	figures []figure
+	measurements []measurement
 }
 
 // TestLoadOfConsistentReads prints how long consistent reads take while other resources are written, and what they
@@ -103,17 +103,17 @@ func TestLoadOfConsistentReads(t *testing.T) {
 	for _, members := range []int{1, 3} {
 		t.Run(fmt.Sprint("members=", members), func(t *testing.T) {
 			var names []string
-			var columns [][]figure
+			var columns [][]measurement
 			for _, store := range stores {
 				t.Run(store.name, func(t *testing.T) {
 					options := Options{Members: members, AllEndpoints: true, StoreFlags: store.flags}
 					b := &readsBench{Case: &Case{T: t, Cluster: start(t, store.kind, options), Namespace: "default"}}
 					b.run()
 					names = append(names, store.name)
-					columns = append(columns, b.figures)
+					columns = append(columns, b.measurements)
 				})
 			}
-			printFigures(fmt.Sprint(apiserverRelease(), ", members: ", members), names, columns)
+			printMeasurements(fmt.Sprint(apiserverRelease(), ", members: ", members), names, columns)
 		})
 	}
 }
@@ -121,7 +121,7 @@ func TestLoadOfConsistentReads(t *testing.T) {
 func (b *readsBench) run() {
 	b.Must(http.StatusCreated, http.MethodPost, b.ConfigMaps(), configMap("written", ""))
 	var paths []string
-	for _, resource := range unwrittenResources() {
+	for _, resource := range idleResources() {
 		object := named(readName)
 		maps.Copy(object, resource.fields)
 		b.Must(http.StatusCreated, http.MethodPost, resource.path, object)
@@ -131,25 +131,25 @@ func (b *readsBench) run() {
 	for _, verb := range readVerbs {
 		b.afterWrite(verb.name, paths[0]+verb.suffix)
 	}
-	b.beside("steady", paths[:3], func(end time.Time) {
-		atRandom(steadyWrites, end, func() { b.Set(resources[0], "written", fmt.Sprint(rand.Int())) })
+	b.readDuringWrites("steady", paths[:3], func(end time.Time) {
+		atRandomIntervals(steadyWrites, end, func() { b.Set(resources[0], "written", fmt.Sprint(rand.Int())) })
 	})
-	b.beside("busy", paths[:5], b.directWrites(busyWrites))
-	b.beside("busy, 20 resources", paths, b.directWrites(busyWrites))
+	b.readDuringWrites("busy", paths[:5], b.directWrites(busyWrites))
+	b.readDuringWrites("busy, 20 resources", paths, b.directWrites(busyWrites))
 	if len(b.Members) == 1 {
-		b.beside("3,000 writes", paths[:5], b.directWrites(busiestWrites))
+		b.readDuringWrites("3,000 writes", paths[:5], b.directWrites(busiestWrites))
 	}
 	b.conflicts(paths[0])
 	// Nobody reads the new pods, but the cache that holds them gets the notifications for the pod that is read.
 	b.Must(http.StatusCreated, http.MethodPost, "/api/v1/namespaces", named(podNamespace(0)))
 	drive(b.T, cachedPods, 0, func(i int) error {
-		answer, err := b.Apiserver().Ask(b.T.Context(), http.MethodPost, "/api/v1/namespaces/"+podNamespace(0)+"/pods", largePod(i))
-		if err == nil && answer.Code != http.StatusCreated {
-			return fmt.Errorf("pod %d: %d %.300s", i, answer.Code, answer.Body)
+		response, err := b.Apiserver().Ask(b.T.Context(), http.MethodPost, "/api/v1/namespaces/"+podNamespace(0)+"/pods", largePod(i))
+		if err == nil && response.Code != http.StatusCreated {
+			return fmt.Errorf("pod %d: %d %.300s", i, response.Code, response.Body)
 		}
 		return err
 	})
-	b.beside("busy, 5,000 pods", paths[:5], b.directWrites(busyWrites))
+	b.readDuringWrites("busy, 5,000 pods", paths[:5], b.directWrites(busyWrites))
 }
 
 // directWrites returns a workload that bypasses the apiserver, whose CPU time is then that of the reads and the
@@ -177,21 +177,21 @@ func (b *readsBench) conflicts(path string) {
 	writer.Go(func() { write(end) })
 	defer writer.Wait()
 	var latencies []time.Duration
-	atRandom(10, end, func() {
-		began := time.Now()
+	atRandomIntervals(10, end, func() {
+		start := time.Now()
 		b.Must(http.StatusConflict, http.MethodPut, path, outdated)
-		latencies = append(latencies, time.Since(began))
+		latencies = append(latencies, time.Since(start))
 	})
-	b.figures = append(b.figures, figure{"busy: 90th percentile of conflicting updates", quantile(latencies, 0.9)})
+	b.measurements = append(b.measurements, measurement{"busy: 90th percentile of conflicting updates", quantile(latencies, 0.9)})
 }
 
 // read returns how long a GET of the path takes. It may be called from any goroutine.
 func (b *readsBench) read(path string) time.Duration {
-	began := time.Now()
-	if answer, err := b.Apiserver().Ask(b.T.Context(), http.MethodGet, path, nil); err != nil || answer.Code != http.StatusOK {
-		b.Errorf("%s: %v %d %.300s", path, err, answer.Code, answer.Body)
+	start := time.Now()
+	if response, err := b.Apiserver().Ask(b.T.Context(), http.MethodGet, path, nil); err != nil || response.Code != http.StatusOK {
+		b.Errorf("%s: %v %d %.300s", path, err, response.Code, response.Body)
 	}
-	return time.Since(began)
+	return time.Since(start)
 }
 
 func (b *readsBench) afterWrite(verb, path string) {
@@ -200,11 +200,11 @@ func (b *readsBench) afterWrite(verb, path string) {
 		b.Set(resources[0], "written", fmt.Sprint(verb, i))
 		latencies = append(latencies, b.read(path))
 	}
-	b.figures = append(b.figures, figure{"median " + verb + " after a write", quantile(latencies, 0.5)})
+	b.measurements = append(b.measurements, measurement{"median " + verb + " after a write", quantile(latencies, 0.5)})
 }
 
-// beside reads the resources at these paths with independent readers while `write` runs.
-func (b *readsBench) beside(phase string, paths []string, write func(end time.Time)) {
+// readDuringWrites reads the resources at these paths with independent readers while `write` runs.
+func (b *readsBench) readDuringWrites(phase string, paths []string, write func(end time.Time)) {
 	storeBefore := b.storeCPU()
 	apiserverBefore := b.apiserverCPU()
 	end := time.Now().Add(*readsFor)
@@ -214,7 +214,7 @@ func (b *readsBench) beside(phase string, paths []string, write func(end time.Ti
 	for i := range readersPerResource * len(paths) {
 		readers.Go(func() {
 			verb := i / len(paths)
-			atRandom(2, end, func() {
+			atRandomIntervals(2, end, func() {
 				verb = (verb + 1) % len(readVerbs)
 				took := b.read(paths[i%len(paths)] + readVerbs[verb].suffix)
 				mu.Lock()
@@ -227,13 +227,13 @@ func (b *readsBench) beside(phase string, paths []string, write func(end time.Ti
 	write(end)
 	readers.Wait()
 	for i, verb := range readVerbs {
-		b.figures = append(b.figures,
-			figure{phase + ": median " + verb.name, quantile(latencies[i], 0.5)},
-			figure{phase + ": 90th percentile of " + verb.name + "s", quantile(latencies[i], 0.9)})
+		b.measurements = append(b.measurements,
+			measurement{phase + ": median " + verb.name, quantile(latencies[i], 0.5)},
+			measurement{phase + ": 90th percentile of " + verb.name + "s", quantile(latencies[i], 0.9)})
 	}
-	b.figures = append(b.figures,
-		figure{phase + ": CPU of the store", 1000 * (b.storeCPU() - storeBefore)},
-		figure{phase + ": CPU of the apiserver", 1000 * (b.apiserverCPU() - apiserverBefore)})
+	b.measurements = append(b.measurements,
+		measurement{phase + ": CPU of the store", 1000 * (b.storeCPU() - storeBefore)},
+		measurement{phase + ": CPU of the apiserver", 1000 * (b.apiserverCPU() - apiserverBefore)})
 }
 
 func (b *readsBench) storeCPU() (seconds float64) {
@@ -245,8 +245,8 @@ func (b *readsBench) storeCPU() (seconds float64) {
 
 func (b *readsBench) apiserverCPU() float64 { return cpuSeconds(b.T, b.Apiserver().cmd.Process.Pid) }
 
-// atRandom calls `work` until `end`, at exponentially distributed intervals.
-func atRandom(perSecond float64, end time.Time, work func()) {
+// atRandomIntervals calls `work` until `end`, at exponentially distributed intervals.
+func atRandomIntervals(perSecond float64, end time.Time, work func()) {
 	for due := time.Now(); ; work() {
 		due = due.Add(time.Duration(rand.ExpFloat64() / perSecond * float64(time.Second)))
 		if due.After(end) {
@@ -256,8 +256,8 @@ func atRandom(perSecond float64, end time.Time, work func()) {
 	}
 }
 
-// printFigures prints a Markdown table with a column for each store.
-func printFigures(title string, names []string, columns [][]figure) {
+// printMeasurements prints a Markdown table with a column for each store.
+func printMeasurements(title string, names []string, columns [][]measurement) {
 	if len(columns) == 0 {
 		return
 	}

@@ -100,9 +100,9 @@ func TestLoadOfUserWaits(t *testing.T) {
 func measureKubectl(t *testing.T, store harness.Kind, results *waits) {
 	c := &Case{T: t, Cluster: start(t, store, Options{Managers: 1, Nodes: rolloutNodes}), Namespace: "default"}
 	timed := func(task string, work func()) {
-		began := time.Now()
+		start := time.Now()
 		work()
-		took := time.Since(began)
+		took := time.Since(start)
 		t.Logf("%s: %.2f s", task, took.Seconds())
 		results.add(task, store, took)
 	}
@@ -139,9 +139,9 @@ func objectsIn(manifests string) int { return strings.Count(manifests, "\nkind: 
 // mustKubectl runs kubectl, which must succeed, and returns its output.
 func (c *Case) mustKubectl(input string, args ...string) string {
 	c.Helper()
-	said := c.kubectlWithin(taskDeadline, input, args...)
-	require.Zero(c, said.Code, "kubectl %v: %s", args, said.Err)
-	return said.Out
+	output := c.kubectlWithin(taskDeadline, input, args...)
+	require.Zero(c, output.Code, "kubectl %v: %s", args, output.Err)
+	return output.Out
 }
 
 // applyApps runs kubectl apply, which must create each object.
@@ -156,9 +156,9 @@ func (c *Case) awaitDeployments() {
 	c.Helper()
 	harness.WithinSlowly(c, taskDeadline, "all Deployments are available", func() bool {
 		deployments := c.Get(c.Path("apps/v1", "deployments"))
-		return !slices.ContainsFunc(listAt(deployments, "items"), func(one Object) bool {
-			return at(one, "status", "observedGeneration") != at(one, "metadata", "generation") ||
-				at(one, "status", "availableReplicas") != at(one, "spec", "replicas")
+		return !slices.ContainsFunc(listAt(deployments, "items"), func(deployment Object) bool {
+			return at(deployment, "status", "observedGeneration") != at(deployment, "metadata", "generation") ||
+				at(deployment, "status", "availableReplicas") != at(deployment, "spec", "replicas")
 		})
 	})
 }

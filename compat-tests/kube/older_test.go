@@ -38,9 +38,9 @@ func onEtcd35(t *testing.T, release harness.Kind, options Options, body func(c *
 
 func (c *Case) run(program string, args ...string) string {
 	c.Helper()
-	said, err := exec.Command(harness.Binary(program), args...).CombinedOutput()
-	require.NoError(c, err, "%s", said)
-	return string(said)
+	output, err := exec.Command(harness.Binary(program), args...).CombinedOutput()
+	require.NoError(c, err, "%s", output)
+	return string(output)
 }
 
 //test:long
@@ -106,14 +106,14 @@ func (c *Case) expectEqualHashes() {
 	hashes := map[int64]uint32{}
 	for _, s := range c.Members {
 		c.Eventually(s.Name()+" has the revision", func() bool {
-			answer, err := client.HashKV(c.Context(), s.Client, revision)
+			response, err := client.HashKV(c.Context(), s.Client, revision)
 			if err != nil {
 				return false
 			}
-			if other, found := hashes[answer.CompactRevision]; found {
-				require.Equal(c, other, answer.Hash, "%s (%s)", s.Name(), s.Kind)
+			if other, found := hashes[response.CompactRevision]; found {
+				require.Equal(c, other, response.Hash, "%s (%s)", s.Name(), s.Kind)
 			}
-			hashes[answer.CompactRevision] = answer.Hash
+			hashes[response.CompactRevision] = response.Hash
 			return true
 		})
 	}
@@ -121,7 +121,7 @@ func (c *Case) expectEqualHashes() {
 
 // `cargo xtask bugs rehearsal` runs this test with a bug in apply.
 func TestRehearsalOfApiserverLogOnEtcd35FindsNoDifference(t *testing.T) {
-	if _, looksForBug := os.LookupEnv("KNOWN_BUG"); !looksForBug {
+	if _, reproduceBug := os.LookupEnv("KNOWN_BUG"); !reproduceBug {
 		harness.Needs(t, longMoves)
 	}
 	onEtcd35(t, etcd35, Options{}, func(c *Case) {

@@ -18,7 +18,7 @@ func TestWatchCacheTracksUnrelatedWritesAfterConsistentList(t *testing.T) {
 			require.NoError(c, err)
 			return response.Header.Revision
 		}
-		follows := func() bool {
+		cacheFollows := func() bool {
 			write()
 			c.List(path)
 			written := write()
@@ -30,6 +30,6 @@ func TestWatchCacheTracksUnrelatedWritesAfterConsistentList(t *testing.T) {
 			return false
 		}
 		// The periodic notification can explain one success, but not three in a row.
-		c.Eventually("the cache follows three writes in a row", func() bool { return follows() && follows() && follows() })
+		c.Eventually("the cache follows three writes in a row", func() bool { return cacheFollows() && cacheFollows() && cacheFollows() })
 	})
 }

@@ -36,7 +36,7 @@ const (
 	listKeys   = 40
 	valueBytes = 100_000
 	// A call that takes longer hangs.
-	patience = 8 * Deadline
+	longTimeout = 8 * Deadline
 )
 
 func listKey(n int) []byte { return fmt.Appendf(nil, "list/%02d", n) }
@@ -45,11 +45,11 @@ func firstKeys(count int) *pb.RangeRequest {
 	return &pb.RangeRequest{Key: listKey(0), RangeEnd: listKey(count), Serializable: true}
 }
 
-func reading(request *pb.RangeRequest) []*pb.RequestOp {
+func rangeOps(request *pb.RangeRequest) []*pb.RequestOp {
 	return []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: request}}}
 }
 
-func writing(bytes int) []*pb.RequestOp {
+func putOps(bytes int) []*pb.RequestOp {
 	return []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("written"), Value: make([]byte, bytes)}}}}
 }
 
@@ -63,8 +63,8 @@ func fillList(t *testing.T, server *Server) {
 	}
 }
 
-// narrow connects with windows of a fixed size, so a stream that the test does not read takes only 64 KiB.
-func narrow(t *testing.T, address string) *grpc.ClientConn {
+// dialSmallWindow connects with windows of a fixed size, so a stream that the test does not read takes only 64 KiB.
+func dialSmallWindow(t *testing.T, address string) *grpc.ClientConn {
 	return (&Server{Client: address}).Dial(t, grpc.WithStaticStreamWindowSize(64<<10), grpc.WithStaticConnWindowSize(1<<20))
 }
 
@@ -84,7 +84,7 @@ type lazyCall struct {
 func beginCall(t *testing.T, conn *grpc.ClientConn, method string, request proto.Message, options ...grpc.CallOption) *lazyCall {
 	// The call has no deadline, so each timeout is the server's own.
 	ctx, cancel := context.WithCancel(t.Context())
-	time.AfterFunc(patience, cancel)
+	time.AfterFunc(longTimeout, cancel)
 	stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: method == "Watch/Watch"}, "/etcdserverpb."+method, options...)
 	require.NoError(t, err)
 	require.NoError(t, stream.SendMsg(request))
@@ -94,23 +94,23 @@ func beginCall(t *testing.T, conn *grpc.ClientConn, method string, request proto
 func (c *lazyCall) receive() (kvs []*mvccpb.KeyValue, err error) {
 	switch c.method {
 	case "KV/Range":
-		var answer pb.RangeResponse
-		err = c.stream.RecvMsg(&answer)
-		kvs = answer.Kvs
+		var response pb.RangeResponse
+		err = c.stream.RecvMsg(&response)
+		kvs = response.Kvs
 	case "KV/RangeStream":
-		var answer pb.RangeStreamResponse
-		err = c.stream.RecvMsg(&answer)
-		kvs = answer.GetRangeResponse().GetKvs()
+		var response pb.RangeStreamResponse
+		err = c.stream.RecvMsg(&response)
+		kvs = response.GetRangeResponse().GetKvs()
 	case "KV/Txn":
-		var answer pb.TxnResponse
-		err = c.stream.RecvMsg(&answer)
-		for _, response := range answer.Responses {
+		var resp pb.TxnResponse
+		err = c.stream.RecvMsg(&resp)
+		for _, response := range resp.Responses {
 			kvs = append(kvs, response.GetResponseRange().GetKvs()...)
 		}
 	default:
-		var answer pb.WatchResponse
-		err = c.stream.RecvMsg(&answer)
-		for _, event := range answer.Events {
+		var response pb.WatchResponse
+		err = c.stream.RecvMsg(&response)
+		for _, event := range response.Events {
 			kvs = append(kvs, event.Kv)
 		}
 	}
@@ -157,11 +157,11 @@ func randomCall(t *testing.T, random *rand.Rand, conn *grpc.ClientConn) *lazyCal
 	case 0, 1:
 		return beginCall(t, conn, "KV/RangeStream", request, options...)
 	case 2:
-		return beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: reading(request)}, options...)
+		return beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: rangeOps(request)}, options...)
 	case 3:
-		return beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: append(writing(10), reading(request)...)}, options...)
+		return beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: append(putOps(10), rangeOps(request)...)}, options...)
 	case 4:
-		return beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: writing(count * 25_000), Failure: reading(request)}, options...)
+		return beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: putOps(count * 25_000), Failure: rangeOps(request)}, options...)
 	case 5:
 		create := &pb.WatchCreateRequest{Key: listKey(0), RangeEnd: listKey(max(count, 1)), StartRevision: 1}
 		call := beginCall(t, conn, "Watch/Watch", &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}, options...)
@@ -173,16 +173,16 @@ func randomCall(t *testing.T, random *rand.Rand, conn *grpc.ClientConn) *lazyCal
 	return beginCall(t, conn, "KV/Range", request, options...)
 }
 
-// awkwardCalls begins calls on these connections, cancels some, and never reads others. It reads the rest late, bit by
-// bit and out of order, and returns their results.
-func awkwardCalls(t *testing.T, random *rand.Rand, conns []*grpc.ClientConn) (results []string) {
+// runUnreadCalls begins calls on these connections, cancels some, and never reads others. It reads the rest late, bit
+// by bit and out of order, and returns their results.
+func runUnreadCalls(t *testing.T, random *rand.Rand, conns []*grpc.ClientConn) (results []string) {
 	var read, canceled []*lazyCall
 	for range 60 {
 		call := randomCall(t, random, conns[random.Intn(len(conns))])
-		switch fate := random.Intn(6); {
-		case fate == 0:
+		switch choice := random.Intn(6); {
+		case choice == 0:
 			canceled = append(canceled, call)
-		case fate > 2:
+		case choice > 2:
 			read = append(read, call)
 		}
 	}
@@ -197,12 +197,12 @@ func awkwardCalls(t *testing.T, random *rand.Rand, conns []*grpc.ClientConn) (re
 	return results
 }
 
-// single starts a member with the list. It loses its quorum by the addition of a member that never answers.
-func single(t *testing.T, kind Kind, env []string, flags ...string) (server *Server, loseQuorum func()) {
-	return singleBy(t, kind, Way{Env: env}, flags...)
+// startSingle starts a member with the list. It loses its quorum by the addition of a member that never answers.
+func startSingle(t *testing.T, kind Kind, env []string, flags ...string) (server *Server, loseQuorum func()) {
+	return startSingleBy(t, kind, Way{Env: env}, flags...)
 }
 
-func singleBy(t *testing.T, kind Kind, way Way, flags ...string) (server *Server, loseQuorum func()) {
+func startSingleBy(t *testing.T, kind Kind, way Way, flags ...string) (server *Server, loseQuorum func()) {
 	server = StartBy(t, kind, way, flags...)
 	fillList(t, server)
 	return server, func() {
@@ -214,8 +214,8 @@ func singleBy(t *testing.T, kind Kind, way Way, flags ...string) (server *Server
 	}
 }
 
-// pair starts two members with the list. The first loses its quorum when the second is killed.
-func pair(t *testing.T, kind Kind, env []string, flags ...string) (first *Server, loseQuorum func()) {
+// startPair starts two members with the list. The first loses its quorum when the second is killed.
+func startPair(t *testing.T, kind Kind, env []string, flags ...string) (first *Server, loseQuorum func()) {
 	cluster := PrepareCluster(t, []Kind{kind, kind}, flags...)
 	cluster.Members[0].SetEnv(env...)
 	cluster.Begin(t)
@@ -243,9 +243,9 @@ func TestAwkwardClientsGetSameResultsAsOnEtcd(t *testing.T) {
 	seed, err := strconv.ParseInt(cmp.Or(os.Getenv("ETCHED_AWKWARD_SEED"), "1"), 10, 64)
 	require.NoError(t, err)
 	t.Log("seed", seed)
-	start := single
+	start := startSingle
 	if os.Getenv("ETCHED_AWKWARD_SEED") != "" {
-		start = pair
+		start = startPair
 	}
 	var rounds sync.WaitGroup
 	round := func(kind Kind, limit int) *[]string {
@@ -263,10 +263,10 @@ func TestAwkwardClientsGetSameResultsAsOnEtcd(t *testing.T) {
 					proxy = before(t, server).Address
 				}
 				random := rand.New(rand.NewSource(seed))
-				conns := []*grpc.ClientConn{narrow(t, server.Client), narrow(t, proxy), narrow(t, proxy)}
-				results = awkwardCalls(t, random, conns)
+				conns := []*grpc.ClientConn{dialSmallWindow(t, server.Client), dialSmallWindow(t, proxy), dialSmallWindow(t, proxy)}
+				results = runUnreadCalls(t, random, conns)
 				loseQuorum()
-				results = append(results, awkwardCalls(t, random, conns)...)
+				results = append(results, runUnreadCalls(t, random, conns)...)
 				if limit > 0 {
 					requireWithin(t, server, limit)
 				}
@@ -274,12 +274,12 @@ func TestAwkwardClientsGetSameResultsAsOnEtcd(t *testing.T) {
 		})
 		return &results
 	}
-	expected, found := round(Etcd, 0), map[int]*[]string{}
+	expected, actual := round(Etcd, 0), map[int]*[]string{}
 	for _, limit := range []int{128, 256, 0} {
-		found[limit] = round(Etched, limit)
+		actual[limit] = round(Etched, limit)
 	}
 	rounds.Wait()
-	for limit, results := range found {
+	for limit, results := range actual {
 		require.Equal(t, *expected, *results, "with a limit of %d MiB", limit)
 	}
 }
@@ -290,8 +290,8 @@ func limitedServer(t *testing.T, limit string) *Server {
 	return StartIn(t, Etched, OnCores(t, 64, "GOMEMLIMIT="+limit))
 }
 
-// unread begins so many lists, and waits until each has its headers.
-func unread(t *testing.T, conn *grpc.ClientConn, method string, count int) (calls []*lazyCall) {
+// beginUnreadLists begins so many lists, and waits until each has its headers.
+func beginUnreadLists(t *testing.T, conn *grpc.ClientConn, method string, count int) (calls []*lazyCall) {
 	for range count {
 		calls = append(calls, beginCall(t, conn, method, firstKeys(listKeys)))
 	}
@@ -307,7 +307,7 @@ func TestStalledProxyClientDoesNotBlockOthers(t *testing.T) {
 	server := limitedServer(t, "64MiB")
 	fillList(t, server)
 	proxy := before(t, server)
-	stalled, other := unread(t, narrow(t, proxy.Address), "KV/Range", 16), narrow(t, proxy.Address)
+	stalled, other := beginUnreadLists(t, dialSmallWindow(t, proxy.Address), "KV/Range", 16), dialSmallWindow(t, proxy.Address)
 	require.Contains(t, beginCall(t, other, "KV/Range", firstKeys(1)).finish(), "1 keys")
 	list := beginCall(t, other, "KV/Range", firstKeys(listKeys)).finish()
 	require.Contains(t, list, "40 keys")
@@ -317,9 +317,9 @@ func TestStalledProxyClientDoesNotBlockOthers(t *testing.T) {
 func TestRangeStreamsOnOneConnectionCanBeReadSequentially(t *testing.T) {
 	server := limitedServer(t, "64MiB")
 	fillList(t, server)
-	conn := narrow(t, server.Client)
+	conn := dialSmallWindow(t, server.Client)
 	list := beginCall(t, conn, "KV/Range", firstKeys(listKeys)).finish()
-	for _, call := range unread(t, conn, "KV/RangeStream", 10) {
+	for _, call := range beginUnreadLists(t, conn, "KV/RangeStream", 10) {
 		require.Equal(t, list, call.finish())
 	}
 }
@@ -328,14 +328,14 @@ func TestRangeStreamsOnOneConnectionCanBeReadSequentially(t *testing.T) {
 func writesWithoutQuorum(t *testing.T, flags ...string) (*Server, *grpc.ClientConn, chan string) {
 	NeedsEtched(t)
 	t.Parallel()
-	server, loseQuorum := singleBy(t, Etched, InMockCgroup(t, 64<<20), flags...)
+	server, loseQuorum := startSingleBy(t, Etched, InMockCgroup(t, 64<<20), flags...)
 	loseQuorum()
-	conn, failed := narrow(t, server.Client), make(chan string, 80)
+	conn, failed := dialSmallWindow(t, server.Client), make(chan string, 80)
 	for n := range cap(failed) {
 		// A write whose range has no limit may first wait for its member to catch up.
 		keys := firstKeys(2)
 		keys.Limit = int64(n % 3)
-		call := beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: writing(n % 4 * 100_000), Failure: reading(keys)})
+		call := beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: putOps(n % 4 * 100_000), Failure: rangeOps(keys)})
 		go func() { failed <- call.finish() }()
 	}
 	return server, conn, failed
@@ -346,7 +346,7 @@ func TestWritesWithoutQuorumDoNotBlockLocalReads(t *testing.T) {
 	_, conn, failed := writesWithoutQuorum(t, "--election-timeout=50000")
 	for _, keys := range []int{1, 15} {
 		require.Contains(t, beginCall(t, conn, "KV/Range", firstKeys(keys)).finish(), fmt.Sprint(keys, " keys"))
-		require.Contains(t, beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: reading(firstKeys(keys))}).finish(), fmt.Sprint(keys, " keys"))
+		require.Contains(t, beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: rangeOps(firstKeys(keys))}).finish(), fmt.Sprint(keys, " keys"))
 	}
 	require.Zero(t, len(failed), "the reads have waited for the writes")
 }
@@ -358,7 +358,7 @@ func TestWritesWithoutQuorumTimeOutTogether(t *testing.T) {
 	// After this answer, the server has seen all the writes.
 	require.Contains(t, beginCall(t, conn, "KV/Range", firstKeys(0)).finish(), "0 keys")
 	require.Equal(t, "timed out", <-failed)
-	require.Equal(t, "timed out", beginCall(t, narrow(t, server.Client), "KV/Txn", &pb.TxnRequest{Success: writing(1)}).finish())
+	require.Equal(t, "timed out", beginCall(t, dialSmallWindow(t, server.Client), "KV/Txn", &pb.TxnRequest{Success: putOps(1)}).finish())
 	require.Equal(t, count-1, len(failed))
 	for range count - 1 {
 		require.Equal(t, "timed out", <-failed)

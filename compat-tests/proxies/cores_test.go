@@ -36,7 +36,7 @@ func threadStatus(t *testing.T, server *Server, prefix, field string) (values []
 
 func openConnections(t *testing.T, server *Server, count int) (conns []*grpc.ClientConn) {
 	for range count {
-		conn := narrow(t, server.Client)
+		conn := dialSmallWindow(t, server.Client)
 		require.Contains(t, beginCall(t, conn, "KV/Range", firstKeys(0)).finish(), "0 keys")
 		conns = append(conns, conn)
 	}
@@ -48,10 +48,10 @@ func TestSequentialListMemoryDoesNotGrowWithCoreCount(t *testing.T) {
 	peak := map[int]int{}
 	for _, cores := range []int{2, 64} {
 		server := StartOnCores(t, cores)
-		all := putNoise(t, server, 80, valueBytes)
+		want := putRandomValues(t, server, 80, valueBytes)
 		for range 10 {
 			conn := server.Dial(t)
-			require.Equal(t, all, beginCall(t, conn, "KV/Range", firstKeys(80)).finish())
+			require.Equal(t, want, beginCall(t, conn, "KV/Range", firstKeys(80)).finish())
 			conn.Close()
 			peak[cores] = max(peak[cores], threadStatus(t, server, "", "RssAnon")[0])
 		}
@@ -67,10 +67,10 @@ func TestIdleConnectionsAndLeasesWakeNoExtraThreads(t *testing.T) {
 	_, err := pb.NewLeaseClient(conns[0]).LeaseGrant(soon(t), &pb.LeaseGrantRequest{TTL: 3600})
 	require.NoError(t, err)
 	wakeUps := func(thread string) int { return threadStatus(t, server, thread+"\n", "voluntary_ctxt_switches")[0] }
-	Within(t, patience, "a further thread sleeps while the first one wakes ten times", func() bool {
-		first, further := wakeUps("network-0"), wakeUps("network-3")
+	Within(t, longTimeout, "a further thread sleeps while the first one wakes ten times", func() bool {
+		first, other := wakeUps("network-0"), wakeUps("network-3")
 		Eventually(t, "the first thread wakes", func() bool { return wakeUps("network-0") >= first+10 })
-		return wakeUps("network-3") == further
+		return wakeUps("network-3") == other
 	})
 }
 
@@ -81,7 +81,7 @@ func TestAwkwardClientsGetSameResultsOnManyCores(t *testing.T) {
 		server := StartOnCores(t, cores, "GOMEMLIMIT=256MiB")
 		fillList(t, server)
 		conns := openConnections(t, server, 40)
-		results[cores] = awkwardCalls(t, rand.New(rand.NewSource(1)), conns)
+		results[cores] = runUnreadCalls(t, rand.New(rand.NewSource(1)), conns)
 		require.Len(t, threadStatus(t, server, "network-", "Pid"), min(cores/2, 4))
 		requireWithin(t, server, 256)
 		for _, conn := range conns {

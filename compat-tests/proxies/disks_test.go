@@ -27,11 +27,11 @@ func TestColdCacheReadsArePrefetched(t *testing.T) {
 	t.Parallel()
 	// With this limit, the server's own cache has a fifth of the store.
 	reads, server := filepath.Join(t.TempDir(), "reads"), StartIn(t, Etched, []string{"GOMEMLIMIT=64MiB"})
-	putNoise(t, server, 99, valueBytes)
+	putRandomValues(t, server, 99, valueBytes)
 	server.Stop(t)
 	server.SetEnv(Preload(t, slowReadsSource), "READS="+reads)
 	server.Restart(t)
-	Within(t, patience, "the file is read in order", func() bool { return strings.Contains(server.Log(), "into the page cache") })
+	Within(t, longTimeout, "the file is read in order", func() bool { return strings.Contains(server.Log(), "into the page cache") })
 	require.Regexp(t, `into the page cache","bytes":\d{8},`, server.Log())
 	readsByThread := func(work func()) map[string]int {
 		require.NoError(t, os.Truncate(reads, 0))
@@ -52,7 +52,7 @@ func TestColdCacheReadsArePrefetched(t *testing.T) {
 	conn := server.Dial(t)
 	kv := pb.NewKVClient(conn)
 	list := readsByThread(func() {
-		require.Contains(t, beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: reading(firstKeys(60))}).finish(), "60 keys")
+		require.Contains(t, beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: rangeOps(firstKeys(60))}).finish(), "60 keys")
 	})
 	require.Positive(t, list["prefetch"])
 
@@ -106,20 +106,20 @@ func TestRootCanWriteUntilReservedBlocksRunOut(t *testing.T) {
 	var space unix.Statfs_t
 	require.NoError(t, unix.Statfs(volume, &space))
 	require.Zero(t, space.Bavail)
-	all, conn := putNoise(t, server, listKeys, valueBytes), server.Dial(t)
+	want, conn := putRandomValues(t, server, listKeys, valueBytes), server.Dial(t)
 	_, err := pb.NewMaintenanceClient(conn).Defragment(soon(t), &pb.DefragmentRequest{})
 	require.NoError(t, err)
 
 	rest, err := os.Create(filepath.Join(volume, "rest"))
 	require.NoError(t, err)
 	defer rest.Close()
-	Within(t, patience, "a write is refused", func() bool {
+	Within(t, longTimeout, "a write is refused", func() bool {
 		require.ErrorIs(t, unix.Fallocate(int(rest.Fd()), 0, 0, 2<<30), unix.ENOSPC)
-		_, err = pb.NewKVClient(conn).Txn(soon(t), &pb.TxnRequest{Success: writing(1000)})
+		_, err = pb.NewKVClient(conn).Txn(soon(t), &pb.TxnRequest{Success: putOps(1000)})
 		return err != nil
 	})
 	require.ErrorContains(t, err, "database space exceeded")
-	require.Equal(t, all, beginCall(t, conn, "KV/Range", firstKeys(listKeys)).finish())
+	require.Equal(t, want, beginCall(t, conn, "KV/Range", firstKeys(listKeys)).finish())
 }
 
 // A cloud disk allows 3,000 operations a second, however small they are.

@@ -29,8 +29,8 @@ func (c heldConn) Write(bytes []byte) (int, error) {
 	return c.Conn.Write(bytes)
 }
 
-func (c heldConn) Read(into []byte) (int, error) {
-	count, err := c.Conn.Read(into)
+func (c heldConn) Read(buffer []byte) (int, error) {
+	count, err := c.Conn.Read(buffer)
 	c.hold.RLock()
 	defer c.hold.RUnlock()
 	return count, err
@@ -51,10 +51,10 @@ func TestHighLatencyClientSendsLargeRequestsUnthrottledWithinMemoryLimit(t *test
 		conn, err := net.Dial("tcp", link.Address)
 		return heldConn{conn, &sent, &hold}, err
 	})))
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), longTimeout)
 	defer cancel()
 	const requestBytes = 1_400_000
-	request := &pb.TxnRequest{Failure: writing(requestBytes)}
+	request := &pb.TxnRequest{Failure: putOps(requestBytes)}
 	write := func() {
 		_, err := kv.Txn(ctx, request)
 		assert.NoError(t, err)
@@ -67,7 +67,7 @@ func TestHighLatencyClientSendsLargeRequestsUnthrottledWithinMemoryLimit(t *test
 		sent.Store(0)
 		var writers sync.WaitGroup
 		writers.Go(write)
-		assert.Eventually(t, func() bool { return sent.Load() >= requestBytes }, patience, 10*time.Millisecond, "the request waits for a window")
+		assert.Eventually(t, func() bool { return sent.Load() >= requestBytes }, longTimeout, 10*time.Millisecond, "the request waits for a window")
 		for range flood {
 			writers.Go(write)
 		}

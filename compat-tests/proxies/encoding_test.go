@@ -39,8 +39,8 @@ func TestProxyStripsEmptyRangeEnd(t *testing.T) {
 	txn := &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: read}}}}
 	readSize, txnSize := proto.Size(read), proto.Size(txn)
 	// Field 2 with no bytes; then also field 1 with a wire type that Go ignores.
-	for _, more := range [][]byte{{0x12, 0}, {0x12, 0, 0x08, 1}} {
-		read.ProtoReflect().SetUnknown(more)
+	for _, suffix := range [][]byte{{0x12, 0}, {0x12, 0, 0x08, 1}} {
+		read.ProtoReflect().SetUnknown(suffix)
 		_, err := kv.Range(soon(t), read)
 		require.NoError(t, err)
 		require.Equal(t, readSize, <-sizes)

@@ -52,9 +52,9 @@ func TestProxyFailsOverFromPartitionedMember(t *testing.T) {
 		for _, watch := range watches {
 			require.Len(t, (<-watch).Events, 1)
 		}
-		cut := cluster.Members[0]
-		atCut := connect(t, cut.Client)
-		_, err := atCut.Compact(ctx, put(t, atCut, "before", "v"))
+		isolated := cluster.Members[0]
+		isolatedClient := connect(t, isolated.Client)
+		_, err := isolatedClient.Compact(ctx, put(t, isolatedClient, "before", "v"))
 		require.NoError(t, err)
 		// Each member applies the revision before the cut.
 		for _, s := range cluster.Members {
@@ -62,16 +62,16 @@ func TestProxyFailsOverFromPartitionedMember(t *testing.T) {
 			require.NoError(t, err)
 		}
 
-		status, err := atCut.Status(ctx, cut.Client)
+		status, err := isolatedClient.Status(ctx, isolated.Client)
 		require.NoError(t, err)
-		relays[cut].Stop()
+		relays[isolated].Stop()
 		for _, s := range cluster.Members[1:] {
 			relays[s].Refuse(status.Header.MemberId)
 		}
 		Within(t, 30*time.Second, "the proxy notices", func() bool {
 			lines := strings.Split(proxy.Log(), "\n")
 			for _, line := range lines {
-				if strings.Contains(line, "an endpoint has no leader") && strings.Contains(line, cut.Client) {
+				if strings.Contains(line, "an endpoint has no leader") && strings.Contains(line, isolated.Client) {
 					return true
 				}
 			}
@@ -80,9 +80,9 @@ func TestProxyFailsOverFromPartitionedMember(t *testing.T) {
 		for _, s := range cluster.Members[1:] {
 			direct := connect(t, s.Client)
 			Within(t, 30*time.Second, "a leader of the others", func() bool {
-				one, cancel := context.WithTimeout(ctx, 2*time.Second)
+				attemptCtx, cancel := context.WithTimeout(ctx, 2*time.Second)
 				defer cancel()
-				_, err := direct.Put(one, "between", "v")
+				_, err := direct.Put(attemptCtx, "between", "v")
 				return err == nil
 			})
 		}
@@ -96,8 +96,8 @@ func TestProxyFailsOverFromPartitionedMember(t *testing.T) {
 		}
 		for _, watch := range quiet {
 			// The proxy does not ask etcd for progress, so it reports the compaction there.
-			if answer := <-watch; !cut.Real() || answer.CompactRevision == 0 {
-				require.Len(t, answer.Events, 1)
+			if response := <-watch; !isolated.Real() || response.CompactRevision == 0 {
+				require.Len(t, response.Events, 1)
 			}
 		}
 	})

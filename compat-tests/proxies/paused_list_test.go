@@ -14,11 +14,11 @@ func TestPausedListSurvivesAndDoesNotBlockPhysicalCompaction(t *testing.T) {
 	for _, kind := range []Kind{Etcd, Etched} {
 		// With this limit, etched reads the list in several windows.
 		server := StartIn(t, kind, []string{"GOMEMLIMIT=128MiB"})
-		all, conn := putNoise(t, server, listKeys, valueBytes), server.Dial(t)
+		want, conn := putRandomValues(t, server, listKeys, valueBytes), server.Dial(t)
 		kv := pb.NewKVClient(conn)
 		var lists []*lazyCall
 		for range 3 {
-			list := beginCall(t, narrow(t, server.Client), "KV/Range", firstKeys(listKeys))
+			list := beginCall(t, dialSmallWindow(t, server.Client), "KV/Range", firstKeys(listKeys))
 			_, err := list.stream.Header()
 			require.NoError(t, err)
 			lists = append(lists, list)
@@ -34,7 +34,7 @@ func TestPausedListSurvivesAndDoesNotBlockPhysicalCompaction(t *testing.T) {
 		require.NoError(t, err)
 		require.Less(t, status.DbSizeInUse, int64(listKeys*valueBytes/4), kind)
 		for _, list := range lists {
-			require.Equal(t, all, list.finish(), kind)
+			require.Equal(t, want, list.finish(), kind)
 		}
 	}
 }

@@ -18,7 +18,7 @@ func TestHTTP1ReceiveBuffersAreFixedOnlyWithManySenders(t *testing.T) {
 	// This limit allows 12 buffers that the kernel tunes. A fixed one has 200 KiB.
 	server := limitedServer(t, "200MiB")
 	for range 14 {
-		client := http.Client{Transport: &http.Transport{}, Timeout: patience}
+		client := http.Client{Transport: &http.Transport{}, Timeout: longTimeout}
 		defer client.CloseIdleConnections()
 		response, err := client.Post(server.URL()+"/v3/kv/range", "application/json", strings.NewReader(strings.Repeat(" ", 100_000)+`{"key":"YQ=="}`))
 		require.NoError(t, err)

@@ -19,9 +19,9 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-// failing is a member that creates a new watch at revision 10, and then reports progress up to 20. A resumed watch gets one
-// event at its start revision.
-type failing struct {
+// failingMember is a member that creates a new watch at revision 10, and then reports progress up to 20. A resumed
+// watch gets one event at its start revision.
+type failingMember struct {
 	pb.UnimplementedWatchServer
 	// Older etcd answers each progress request, whatever its watches have got. The mock loses its leader after it has created
 	// a new watch.
@@ -44,7 +44,7 @@ func (m failingHealth) Check(context.Context, *healthpb.HealthCheckRequest) (*he
 	return &healthpb.HealthCheckResponse{}, nil
 }
 
-func (m *failing) Watch(stream pb.Watch_WatchServer) error {
+func (m *failingMember) Watch(stream pb.Watch_WatchServer) error {
 	if !m.older {
 		_ = stream.SetHeader(metadata.Pairs("etched-ordered-progress", "true"))
 	}
@@ -80,7 +80,7 @@ func TestIdleWatchResumesAtProgressRevisionExceptOnOlderEtcd(t *testing.T) {
 		t.Run(fmt.Sprint("older=", older), func(t *testing.T) {
 			var endpoints []string
 			for range 2 {
-				server, mock := grpc.NewServer(), &failing{older: older}
+				server, mock := grpc.NewServer(), &failingMember{older: older}
 				pb.RegisterWatchServer(server, mock)
 				healthpb.RegisterHealthServer(server, failingHealth{noLeader: &mock.noLeader})
 				endpoints = append(endpoints, serve(t, server))
@@ -92,13 +92,13 @@ func TestIdleWatchResumesAtProgressRevisionExceptOnOlderEtcd(t *testing.T) {
 			require.NoError(t, err)
 			create := &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("k")}}
 			require.NoError(t, stream.Send(&pb.WatchRequest{RequestUnion: create}))
-			answer, err := stream.Recv()
+			response, err := stream.Recv()
 			require.NoError(t, err)
-			require.True(t, answer.Created)
-			answer, err = stream.Recv()
+			require.True(t, response.Created)
+			response, err = stream.Recv()
 			require.NoError(t, err)
-			require.Len(t, answer.Events, 1, "the client has not asked for progress")
-			require.Equal(t, start, answer.Events[0].Kv.ModRevision)
+			require.Len(t, response.Events, 1, "the client has not asked for progress")
+			require.Equal(t, start, response.Events[0].Kv.ModRevision)
 		})
 	}
 }
@@ -117,9 +117,9 @@ func (m *listedMembers) MemberList(context.Context, *pb.MemberListRequest) (*pb.
 //test:long
 func TestWatchFailsOverFromEndpointReplacedByAutoSync(t *testing.T) {
 	t.Parallel()
-	first, members := &failing{stable: true}, &listedMembers{}
+	first, members := &failingMember{stable: true}, &listedMembers{}
 	var urls []string
-	for _, mock := range []*failing{first, {stable: true}} {
+	for _, mock := range []*failingMember{first, {stable: true}} {
 		server := grpc.NewServer()
 		pb.RegisterWatchServer(server, mock)
 		pb.RegisterClusterServer(server, members)
@@ -140,7 +140,7 @@ func TestWatchFailsOverFromEndpointReplacedByAutoSync(t *testing.T) {
 	require.Eventually(t, synced, time.Minute, 10*time.Millisecond)
 	require.Eventually(t, first.asked.Load, time.Minute, 10*time.Millisecond, "a healthy member is asked for progress")
 	first.noLeader.Store(true)
-	answer, err := stream.Recv()
+	response, err := stream.Recv()
 	require.NoError(t, err)
-	require.Len(t, answer.Events, 1)
+	require.Len(t, response.Events, 1)
 }

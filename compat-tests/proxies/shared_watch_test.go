@@ -15,7 +15,7 @@ import (
 func createdWatch(t *testing.T, client *clientv3.Client, key string, options ...clientv3.OpOption) clientv3.WatchChan {
 	t.Helper()
 	// The watch must outlast all later steps of its test.
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), longTimeout)
 	t.Cleanup(cancel)
 	events := client.Watch(ctx, key, append(options, clientv3.WithCreatedNotify())...)
 	require.True(t, (<-events).Created)
@@ -52,15 +52,15 @@ func TestSharedWatchLosesNoEventBetweenFragments(t *testing.T) {
 	var written, seen []int64
 	for isComplete := false; !isComplete; {
 		select {
-		case answer := <-large:
-			require.Equal(t, keys, len(answer.Events))
+		case response := <-large:
+			require.Equal(t, keys, len(response.Events))
 			isComplete = true
 		default:
 		}
 		written = append(written, put(t, writer, "small", "v"))
 	}
-	for answer := range small {
-		for _, event := range answer.Events {
+	for response := range small {
+		for _, event := range response.Events {
 			seen = append(seen, event.Kv.ModRevision)
 		}
 		if len(seen) > 0 && seen[len(seen)-1] == written[len(written)-1] {
@@ -95,8 +95,8 @@ func TestSharedWatchEndsForUserWhoLosesPermission(t *testing.T) {
 	}
 	must(root.UserRevokeRole(soon(t), "former", "root"))
 	put(t, root, "k", "secret")
-	for at, count := range []int{1, 1, 0, 0} {
-		require.Len(t, (<-watches[at]).Events, count, "watcher %d", at)
+	for i, count := range []int{1, 1, 0, 0} {
+		require.Len(t, (<-watches[i]).Events, count, "watcher %d", i)
 	}
 }
 
@@ -114,7 +114,7 @@ func TestIdleWatchResumesAtLastProgressRevision(t *testing.T) {
 	server.Stop(t)
 	server.Restart(t)
 	put(t, connect(t, server.Client), "quiet", "v")
-	answer := <-events
-	require.NoError(t, answer.Err())
-	require.Len(t, answer.Events, 1)
+	response := <-events
+	require.NoError(t, response.Err())
+	require.Len(t, response.Events, 1)
 }

@@ -50,22 +50,22 @@ func TestWritebackErrorFailsCheckpointButBlockedSyscallDoesNot(t *testing.T) {
 		if row.sandbox || status.Code(err) != codes.Unavailable {
 			require.NoError(t, err)
 		}
-		Within(t, patience, "the call", func() bool { return strings.Contains(server.Log(), "the writeback fails") })
+		Within(t, longTimeout, "the call", func() bool { return strings.Contains(server.Log(), "the writeback fails") })
 		if row.sandbox {
 			server.Stop(t)
 			require.NotContains(t, server.Log(), "not permitted")
 			require.Equal(t, 1, strings.Count(server.Log(), "the writeback fails"), "only the probe makes the call")
 		} else {
-			Within(t, patience, "the error", func() bool { return strings.Contains(server.Log(), row.failure.Error()) })
+			Within(t, longTimeout, "the error", func() bool { return strings.Contains(server.Log(), row.failure.Error()) })
 			require.NotZero(t, server.Ended(t))
 		}
 		server.SetEnv("LD_PRELOAD=")
 		server.Restart(t)
-		found, err := pb.NewKVClient(server.Dial(t)).Range(soon(t), &pb.RangeRequest{Key: listKey(0), Serializable: true})
+		response, err := pb.NewKVClient(server.Dial(t)).Range(soon(t), &pb.RangeRequest{Key: listKey(0), Serializable: true})
 		require.NoError(t, err)
-		require.Len(t, found.Kvs, 1)
-		require.EqualValues(t, 2, found.Kvs[0].ModRevision)
-		require.True(t, bytes.Equal(value, found.Kvs[0].Value), "the value has changed")
+		require.Len(t, response.Kvs, 1)
+		require.EqualValues(t, 2, response.Kvs[0].ModRevision)
+		require.True(t, bytes.Equal(value, response.Kvs[0].Value), "the value has changed")
 	}
 }
 
@@ -73,7 +73,7 @@ func TestColdCacheGetsRunOnBlockingThreads(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	reads, server := filepath.Join(t.TempDir(), "reads"), StartIn(t, Etched, []string{"GOMEMLIMIT=64MiB"})
-	putNoise(t, server, 70, valueBytes)
+	putRandomValues(t, server, 70, valueBytes)
 	server.Stop(t)
 	server.SetEnv(Preload(t, slowReadsSource), "READS="+reads)
 	server.Restart(t)
@@ -89,7 +89,7 @@ func TestColdCacheGetsRunOnBlockingThreads(t *testing.T) {
 }
 
 func pausedList(t *testing.T, server *Server) *lazyCall {
-	list := beginCall(t, narrow(t, server.Client), "KV/Range", firstKeys(listKeys))
+	list := beginCall(t, dialSmallWindow(t, server.Client), "KV/Range", firstKeys(listKeys))
 	_, err := list.stream.Header()
 	require.NoError(t, err)
 	return list
@@ -107,7 +107,7 @@ func TestPausedListNeverHoldsLastHandleOfReplacedFile(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	server := StartIn(t, Etched, []string{"GOMEMLIMIT=128MiB"})
-	all, conn := putNoise(t, server, listKeys, valueBytes), server.Dial(t)
+	want, conn := putRandomValues(t, server, listKeys, valueBytes), server.Dial(t)
 	handles := func() (count int) {
 		links, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", server.Pid()))
 		for _, link := range links {
@@ -131,9 +131,9 @@ func TestPausedListNeverHoldsLastHandleOfReplacedFile(t *testing.T) {
 	}
 	require.GreaterOrEqual(t, handles(), 2*len(lists))
 	for _, list := range lists {
-		require.Equal(t, all, list.finish())
+		require.Equal(t, want, list.finish())
 	}
-	Within(t, patience, "the files are freed", func() bool { return handles() == 0 })
+	Within(t, longTimeout, "the files are freed", func() bool { return handles() == 0 })
 }
 
 // startWithManyKeys returns a server with a small memory limit and 70,000 keys.
@@ -156,7 +156,7 @@ func startWithManyKeys(t *testing.T) (*Server, pb.KVClient) {
 
 func TestSnapshotOfManyRecordsReadsStoreOnce(t *testing.T) {
 	server, _ := startWithManyKeys(t)
-	putNoise(t, server, listKeys, valueBytes)
+	putRandomValues(t, server, listKeys, valueBytes)
 	readBytes := func() (bytes int) {
 		text, err := os.ReadFile(fmt.Sprintf("/proc/%d/io", server.Pid()))
 		require.NoError(t, err)
@@ -177,10 +177,10 @@ func TestSnapshotOfManyRecordsReadsStoreOnce(t *testing.T) {
 
 func TestPhysicalCompactionWaitsForListIfIndexCopyDoesNotFit(t *testing.T) {
 	server, kv := startWithManyKeys(t)
-	all, list := putNoise(t, server, listKeys, valueBytes), pausedList(t, server)
-	short, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+	want, list := putRandomValues(t, server, listKeys, valueBytes), pausedList(t, server)
+	shortCtx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 	defer cancel()
-	require.Error(t, compactPhysically(short, t, kv))
-	require.Equal(t, all, list.finish())
+	require.Error(t, compactPhysically(shortCtx, t, kv))
+	require.Equal(t, want, list.finish())
 	require.NoError(t, compactPhysically(soon(t), t, kv))
 }

@@ -35,21 +35,21 @@ func TestProxyAndEtchedutlAcceptUnusualPEMLabelsAndHeaders(t *testing.T) {
 			}
 		}
 		pair := ca.Sign(t, "")
-		serving := flags(pair, "--cert-file", "--key-file", "--trusted-ca-file")
-		s := Start(t, kind, append(serving, "--listen-client-urls=https://<client>", "--advertise-client-urls=https://<client>")...)
-		dialing := func(pair Pair) []string {
+		serverFlags := flags(pair, "--cert-file", "--key-file", "--trusted-ca-file")
+		s := Start(t, kind, append(serverFlags, "--listen-client-urls=https://<client>", "--advertise-client-urls=https://<client>")...)
+		clientFlags := func(pair Pair) []string {
 			return append(flags(pair, "--cert", "--key", "--cacert"), "--endpoints=https://"+s.Client)
 		}
-		proxy := StartProxy(t, kind, "grpc-proxy", append(dialing(pair), serving...)...)
+		proxy := StartProxy(t, kind, "grpc-proxy", append(clientFlags(pair), serverFlags...)...)
 		entry := Server{Client: proxy.Address, Secured: &ClientTLS{Authority: ca, Own: pair}}
 		_, err := pb.NewKVClient(entry.Dial(t)).Put(t.Context(), &pb.PutRequest{Key: []byte("key")})
 		require.NoError(t, err)
 
-		named := Refused(t, kind, nil, append([]string{"grpc-proxy", "start", "--listen-addr=<client>", "--advertise-client-url=<client>"}, dialing(ca.Sign(t, "root"))...)...)
+		named := Refused(t, kind, nil, append([]string{"grpc-proxy", "start", "--listen-addr=<client>", "--advertise-client-url=<client>"}, clientFlags(ca.Sign(t, "root"))...)...)
 		require.Contains(t, named.Output, "cert has non empty Common Name")
 		if !s.Real() {
 			// The exit code reports that these certificates expire soon.
-			output, _ := exec.Command(Binary("etchedutl"), append([]string{"status"}, dialing(pair)...)...).CombinedOutput()
+			output, _ := exec.Command(Binary("etchedutl"), append([]string{"status"}, clientFlags(pair)...)...).CombinedOutput()
 			require.Regexp(t, `default .*leader`, string(output))
 		}
 		return ""

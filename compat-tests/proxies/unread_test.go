@@ -22,22 +22,22 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-// putNoise writes values that cannot be compressed. It returns the result of a call that reads them all.
-func putNoise(t *testing.T, server *Server, count, bytes int) string {
+// putRandomValues writes values that cannot be compressed. It returns the result of a call that reads them all.
+func putRandomValues(t *testing.T, server *Server, count, bytes int) string {
 	kv, random, sum := pb.NewKVClient(server.Dial(t)), rand.New(rand.NewSource(0)), uint32(0)
 	for n := range count {
 		value := make([]byte, bytes)
 		random.Read(value)
-		answer, err := kv.Put(soon(t), &pb.PutRequest{Key: listKey(n), Value: value})
+		response, err := kv.Put(soon(t), &pb.PutRequest{Key: listKey(n), Value: value})
 		require.NoError(t, err)
-		sum = crc32.Update(sum, crc32.IEEETable, fmt.Appendf(value, "%s %d", listKey(n), answer.Header.Revision))
+		sum = crc32.Update(sum, crc32.IEEETable, fmt.Appendf(value, "%s %d", listKey(n), response.Header.Revision))
 	}
 	return fmt.Sprintf("%d keys, sum %x", count, sum)
 }
 
 // beginWatch watches so many keys, and reads only the answer to its creation.
-func beginWatch(t *testing.T, conn *grpc.ClientConn, keys int, from int64, options ...grpc.CallOption) *lazyCall {
-	create := &pb.WatchCreateRequest{Key: listKey(0), RangeEnd: listKey(keys), StartRevision: from}
+func beginWatch(t *testing.T, conn *grpc.ClientConn, keys int, revision int64, options ...grpc.CallOption) *lazyCall {
+	create := &pb.WatchCreateRequest{Key: listKey(0), RangeEnd: listKey(keys), StartRevision: revision}
 	call := beginCall(t, conn, "Watch/Watch", CreateRequest(create), options...)
 	call.events = keys
 	call.step()
@@ -58,7 +58,7 @@ func spilledBytes(server *Server) (bytes int64) {
 
 func TestUnreadHistoricalWatchesStayWithinMemoryLimitAndFreeDisk(t *testing.T) {
 	server := limitedServer(t, "96MiB")
-	all, conn := putNoise(t, server, 3, 1_000_000), narrow(t, server.Client)
+	want, conn := putRandomValues(t, server, 3, 1_000_000), dialSmallWindow(t, server.Client)
 	var calls []*lazyCall
 	for range 50 {
 		calls = append(calls, beginWatch(t, conn, 3, 1))
@@ -71,7 +71,7 @@ func TestUnreadHistoricalWatchesStayWithinMemoryLimitAndFreeDisk(t *testing.T) {
 	require.Greater(t, spilledBytes(server), int64(20<<20))
 	for n, call := range calls[11:] {
 		if n%10 == 0 {
-			require.Equal(t, all, call.finish())
+			require.Equal(t, want, call.finish())
 		}
 		call.cancel()
 	}
@@ -79,19 +79,19 @@ func TestUnreadHistoricalWatchesStayWithinMemoryLimitAndFreeDisk(t *testing.T) {
 		call.cancel()
 	}
 	Eventually(t, "only the events of one watch need space", func() bool { return spilledBytes(server) < 4<<20 })
-	require.Equal(t, all, calls[10].finish())
+	require.Equal(t, want, calls[10].finish())
 }
 
 func TestUnreadGzipWatchesStayWithinMemoryLimit(t *testing.T) {
 	server := limitedServer(t, "96MiB")
-	conn := narrow(t, server.Client)
+	conn := dialSmallWindow(t, server.Client)
 	var calls []*lazyCall
 	for range 120 {
 		calls = append(calls, beginWatch(t, conn, 1, 0, grpc.UseCompressor(gzip.Name)))
 	}
-	all := putNoise(t, server, 1, 1_000_000)
+	want := putRandomValues(t, server, 1, 1_000_000)
 	for _, n := range []int{119, 60, 0} {
-		require.Equal(t, all, calls[n].finish())
+		require.Equal(t, want, calls[n].finish())
 	}
 	requireWithin(t, server, 96)
 	require.Zero(t, spilledBytes(server), "the watches share one event")
@@ -99,14 +99,14 @@ func TestUnreadGzipWatchesStayWithinMemoryLimit(t *testing.T) {
 
 func TestResponsesAwaitingCompressionStayWithinMemoryLimit(t *testing.T) {
 	server := limitedServer(t, "96MiB")
-	all, conn := putNoise(t, server, 9, 100_000), narrow(t, server.Client)
+	want, conn := putRandomValues(t, server, 9, 100_000), dialSmallWindow(t, server.Client)
 	results := make(chan string, 200)
 	for range cap(results) {
 		call := beginCall(t, conn, "KV/Range", firstKeys(9), grpc.UseCompressor(gzip.Name))
 		go func() { results <- call.finish() }()
 	}
 	for range 10 {
-		require.Equal(t, all, <-results)
+		require.Equal(t, want, <-results)
 	}
 	requireWithin(t, server, 96)
 }
@@ -119,17 +119,17 @@ func TestUnreadResponsesSpillToSmallVolume(t *testing.T) {
 	server := StartBy(t, Etched, Way{Env: []string{"GOMEMLIMIT=64MiB"}, Through: func(program string) []string {
 		return []string{"unshare", "--map-root-user", "--mount", "sh", "-ec", `mount -t tmpfs -o size=600m none "$0"; exec "$@"`, volume, program}
 	}}, "--data-dir="+filepath.Join(volume, "data"))
-	all, conn := putNoise(t, server, 2, 900_000), narrow(t, server.Client)
+	want, conn := putRandomValues(t, server, 2, 900_000), dialSmallWindow(t, server.Client)
 	var calls []*lazyCall
 	for range 6 {
-		call := beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: reading(firstKeys(2))})
+		call := beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: rangeOps(firstKeys(2))})
 		_, err := call.stream.Header()
 		require.NoError(t, err)
 		calls = append(calls, call)
 	}
 	require.Positive(t, spilledBytes(server))
 	for _, call := range calls {
-		require.Equal(t, all, call.finish())
+		require.Equal(t, want, call.finish())
 	}
 }
 
@@ -143,7 +143,7 @@ func TestLaggingMemberRejectsWriteWithOversizedResponse(t *testing.T) {
 	cluster.Begin(t)
 	lagging.Stop(t)
 	kv := pb.NewKVClient(others[0].Dial(t))
-	Within(t, patience, "the others take a write", func() bool {
+	Within(t, longTimeout, "the others take a write", func() bool {
 		_, err := kv.Put(soon(t), &pb.PutRequest{Key: listKey(0), Value: make([]byte, 1_400_000)})
 		return err == nil
 	})
@@ -155,13 +155,13 @@ func TestLaggingMemberRejectsWriteWithOversizedResponse(t *testing.T) {
 	signal(syscall.SIGSTOP)
 	defer signal(syscall.SIGCONT)
 	lagging.Begin(t)
-	conn, write := narrow(t, lagging.Client), &pb.TxnRequest{Success: append(writing(1), reading(firstKeys(1))...)}
+	conn, write := dialSmallWindow(t, lagging.Client), &pb.TxnRequest{Success: append(putOps(1), rangeOps(firstKeys(1))...)}
 	call := beginCall(t, conn, "KV/Txn", write, grpc.WaitForReady(true))
 	require.Contains(t, beginCall(t, conn, "KV/Range", firstKeys(1)).finish(), "0 keys")
 	signal(syscall.SIGCONT)
 	// On a busy machine, the election may take longer than a request.
 	require.Regexp(t, "does not fit|timed out", call.finish())
-	Within(t, patience, "the write is refused", func() bool {
+	Within(t, longTimeout, "the write is refused", func() bool {
 		_, err := pb.NewKVClient(conn).Txn(soon(t), write)
 		require.Error(t, err)
 		return status.Code(err) == codes.ResourceExhausted

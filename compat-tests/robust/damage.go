@@ -19,7 +19,7 @@ const damage = "damage: "
 // damageFaults change the files of one member, which then has to repair itself. Only an older copy needs help.
 func damageFaults() []fault {
 	store := func(m *member) string { return filepath.Join(m.data(), "member", "snap", "db") }
-	ways := map[string]func(m *member, older string, rng *rand.Rand) error{
+	methods := map[string]func(m *member, older string, rng *rand.Rand) error{
 		"bits of the store": func(m *member, _ string, rng *rand.Rand) error { return flipBits(store(m), rng) },
 		"a cut store":       func(m *member, _ string, rng *rand.Rand) error { return os.Truncate(store(m), rng.Int63n(8000)) },
 		"an empty volume":   func(m *member, _ string, _ *rand.Rand) error { return os.RemoveAll(m.data()) },
@@ -30,19 +30,19 @@ func damageFaults() []fault {
 			return errors.Join(os.RemoveAll(m.data()), os.Rename(older, m.data()))
 		},
 	}
-	var all []fault
-	for name, way := range ways {
-		all = append(all, fault{name: damage + name, members: 3, run: func(c *cluster, rng *rand.Rand, span time.Duration) error {
-			return damageOne(c, name, way, rng, span)
+	var faults []fault
+	for name, corrupt := range methods {
+		faults = append(faults, fault{name: damage + name, members: 3, run: func(c *cluster, rng *rand.Rand, duration time.Duration) error {
+			return damageOne(c, name, corrupt, rng, duration)
 		}})
 	}
-	slices.SortFunc(all, func(a, b fault) int { return strings.Compare(a.name, b.name) })
-	return all
+	slices.SortFunc(faults, func(a, b fault) int { return strings.Compare(a.name, b.name) })
+	return faults
 }
 
 const olderCopy = "an older copy"
 
-func damageOne(c *cluster, name string, way func(*member, string, *rand.Rand) error, rng *rand.Rand, span time.Duration) error {
+func damageOne(c *cluster, name string, corrupt func(*member, string, *rand.Rand) error, rng *rand.Rand, duration time.Duration) error {
 	// The leader's damage causes an election during the repair.
 	m := scopes[rng.Intn(2)].chosen(c, rng)[0]
 	older := filepath.Join(m.dir, "older")
@@ -51,7 +51,7 @@ func damageOne(c *cluster, name string, way func(*member, string, *rand.Rand) er
 		if err := errors.Join(os.CopyFS(older, os.DirFS(m.data())), m.start(c.programs), m.ready()); err != nil {
 			return err
 		}
-		time.Sleep(span)
+		time.Sleep(duration)
 		// Only a leader is sure to know of the last acknowledgements, so it must be another member.
 		if c.leader() == m {
 			return os.RemoveAll(older)
@@ -59,7 +59,7 @@ func damageOne(c *cluster, name string, way func(*member, string, *rand.Rand) er
 	}
 	m.kill()
 	waitedBefore := m.timesWaited()
-	if err := errors.Join(way(m, older, rng), m.start(c.programs)); err != nil {
+	if err := errors.Join(corrupt(m, older, rng), m.start(c.programs)); err != nil {
 		return err
 	}
 	if rng.Intn(2) == 0 {
@@ -97,19 +97,19 @@ func emptyOlderCopy(c *cluster, m *member, waitedBefore int) error {
 
 // flipBits changes a bit in each tenth page. Some of these pages are not in use.
 func flipBits(path string, rng *rand.Rand) error {
-	all, err := os.ReadFile(path)
+	data, err := os.ReadFile(path)
 	if err != nil {
 		return err
 	}
-	for at := rng.Intn(200); at < len(all); at += 10 * 4096 {
-		all[at] ^= 1
+	for offset := rng.Intn(200); offset < len(data); offset += 10 * 4096 {
+		data[offset] ^= 1
 	}
-	return os.WriteFile(path, all, 0o600)
+	return os.WriteFile(path, data, 0o600)
 }
 
 // damages is whether the plan changes the files of a member.
 func (p plan) damages() bool {
-	return slices.ContainsFunc(p.Faults, func(one planned) bool { return strings.HasPrefix(one.Name, damage) })
+	return slices.ContainsFunc(p.Faults, func(f planned) bool { return strings.HasPrefix(f.Name, damage) })
 }
 
 // unexpectedRepair finds a repair that would hide a bug: one for different data, or one without damage.

@@ -34,8 +34,8 @@ const outage = 17 * time.Second
 func namesPlan(seed int64, rng *rand.Rand) plan {
 	p := plan{Seed: seed, Kinds: slices.Repeat([]kind{etched}, []int{3, 3, 3, 5}[rng.Intn(4)]), Flags: flags(rng), Names: true}
 	p.Faults = []planned{{Name: nameServerFaults[rng.Intn(len(nameServerFaults))].name, Span: outage, Rest: time.Second}}
-	for _, at := range rng.Perm(len(certificateFaults)) {
-		p.Faults = append(p.Faults, planned{Name: certificateFaults[at].name, Seed: rng.Int63(), Span: time.Second, Rest: time.Second})
+	for _, i := range rng.Perm(len(certificateFaults)) {
+		p.Faults = append(p.Faults, planned{Name: certificateFaults[i].name, Seed: rng.Int63(), Span: time.Second, Rest: time.Second})
 	}
 	return p
 }
@@ -51,37 +51,37 @@ var nameServerFaults = []fault{
 	}),
 }
 
-func nameServer(what string, begin func(c *cluster)) fault {
-	return fault{name: "the name server " + what, run: func(c *cluster, _ *rand.Rand, span time.Duration) error {
+func nameServer(description string, begin func(c *cluster)) fault {
+	return fault{name: "the name server " + description, run: func(c *cluster, _ *rand.Rand, duration time.Duration) error {
 		begin(c)
-		time.Sleep(span / 3)
+		time.Sleep(duration / 3)
 		// Renewals then take ways that they have not used yet.
 		if leader := c.leader(); leader != nil {
-			ctx, cancel := context.WithTimeout(context.Background(), busy)
+			ctx, cancel := context.WithTimeout(context.Background(), loadAllowance)
 			defer cancel()
 			_, _ = leader.kv.MoveLeader(ctx, c.without(leader)[0].id.Load())
 		}
-		time.Sleep(span * 2 / 3)
+		time.Sleep(duration * 2 / 3)
 		c.announce()
 		return nil
 	}}
 }
 
 var certificateFaults = []fault{
-	{name: "a renewal", run: func(c *cluster, _ *rand.Rand, span time.Duration) error {
-		return errors.Join(c.administer("renew"), c.reconnect(span))
+	{name: "a renewal", run: func(c *cluster, _ *rand.Rand, duration time.Duration) error {
+		return errors.Join(c.runClusterCommand("renew"), c.reconnect(duration))
 	}},
-	{name: "a change of the CA", run: func(c *cluster, _ *rand.Rand, span time.Duration) (err error) {
+	{name: "a change of the CA", run: func(c *cluster, _ *rand.Rand, duration time.Duration) (err error) {
 		for _, step := range []string{"trust", "sign", "finish"} {
-			err = errors.Join(err, c.administer("change-ca", step), c.reconnect(span))
+			err = errors.Join(err, c.runClusterCommand("change-ca", step), c.reconnect(duration))
 		}
 		return err
 	}},
-	{name: "a renewal that stops halfway", run: func(c *cluster, rng *rand.Rand, span time.Duration) (err error) {
+	{name: "a renewal that stops halfway", run: func(c *cluster, rng *rand.Rand, duration time.Duration) (err error) {
 		for _, m := range c.list() {
 			err = errors.Join(err, os.Truncate(c.fileOf(m, "peer.crt"), rng.Int63n(300)), os.Truncate(c.fileOf(m, "peer-ca.crt"), 0))
 		}
-		return errors.Join(err, c.reconnect(span), c.administer("renew"))
+		return errors.Join(err, c.reconnect(duration), c.runClusterCommand("renew"))
 	}},
 }
 
@@ -91,11 +91,11 @@ func (c *cluster) giveNames() (err error) {
 		return err
 	}
 	c.announce()
-	arguments := []string{"init"}
+	args := []string{"init"}
 	for _, m := range c.list() {
-		arguments = append(arguments, m.name+"="+m.name+domain)
+		args = append(args, m.name+"="+m.name+domain)
 	}
-	return c.administer(arguments...)
+	return c.runClusterCommand(args...)
 }
 
 // announce makes the name server answer for all members.
@@ -107,10 +107,10 @@ func (c *cluster) announce() {
 	}
 }
 
-func (c *cluster) administer(arguments ...string) error {
-	arguments = slices.Concat([]string{"cluster"}, arguments, []string{"--dir", filepath.Join(c.dir, "cluster")})
-	if output, err := exec.Command(c.programs.tool, arguments...).CombinedOutput(); err != nil {
-		return fmt.Errorf("etchedutl %v: %w: %s", arguments, err, output)
+func (c *cluster) runClusterCommand(args ...string) error {
+	args = slices.Concat([]string{"cluster"}, args, []string{"--dir", filepath.Join(c.dir, "cluster")})
+	if output, err := exec.Command(c.programs.tool, args...).CombinedOutput(); err != nil {
+		return fmt.Errorf("etchedutl %v: %w: %s", args, err, output)
 	}
 	return nil
 }
@@ -120,11 +120,11 @@ func (c *cluster) fileOf(m *member, name string) string {
 }
 
 // reconnect closes all connections between members, because only new ones use changed files.
-func (c *cluster) reconnect(span time.Duration) error {
+func (c *cluster) reconnect(duration time.Duration) error {
 	for _, m := range c.list() {
 		m.proxy.Reset()
 	}
-	time.Sleep(span)
+	time.Sleep(duration)
 	return c.ready()
 }
 
@@ -137,22 +137,22 @@ func (r *round) checkNames() error {
 	if err != nil {
 		return err
 	}
-	disturbed := make(chan error)
-	go func() { disturbed <- r.plan.disturb(ctx, r.cluster) }()
-	return errors.Join(r.probeAll(r.cluster.list(), outage+10*time.Second), <-disturbed, leases.allStayed())
+	faultsDone := make(chan error)
+	go func() { faultsDone <- r.plan.disturb(ctx, r.cluster) }()
+	return errors.Join(r.probeAll(r.cluster.list(), outage+10*time.Second), <-faultsDone, leases.checkNoneExpired())
 }
 
 // roundInOwnNetwork plays the round of this seed in another process. The totals get only its outcome.
-func (s *settings) roundInOwnNetwork(seed int64, all *totals) {
-	again := append(slices.Clone(os.Args), "-rounds=1", fmt.Sprint("-seed=", seed))
-	output, err := harness.InOwnNetwork(again...).CombinedOutput()
-	all.mu.Lock()
-	defer all.mu.Unlock()
+func (s *settings) roundInOwnNetwork(seed int64, sums *totals) {
+	args := append(slices.Clone(os.Args), "-rounds=1", fmt.Sprint("-seed=", seed))
+	output, err := harness.InOwnNetwork(args...).CombinedOutput()
+	sums.mu.Lock()
+	defer sums.mu.Unlock()
 	fmt.Printf("%s", output)
 	if err == nil {
-		all.passed++
+		sums.passed++
 	} else {
-		all.failed++
+		sums.failed++
 		fmt.Printf("     seed %d: %v\n", seed, err)
 	}
 }

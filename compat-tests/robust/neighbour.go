@@ -28,7 +28,7 @@ type neighbour struct {
 	twin bool
 }
 
-func (n neighbour) run(c *cluster, rng *rand.Rand, span time.Duration) error {
+func (n neighbour) run(c *cluster, rng *rand.Rand, duration time.Duration) error {
 	moved, snapshot := scopes[0].chosen(c, rng)[0], filepath.Join(c.dir, "snapshot.db")
 	leases, err := c.saveBetweenLeases(snapshot)
 	if err != nil {
@@ -47,14 +47,14 @@ func (n neighbour) run(c *cluster, rng *rand.Rand, span time.Duration) error {
 	if err := n.start(second, names, snapshot); err != nil {
 		return fmt.Errorf("the second cluster: %w", err)
 	}
-	time.Sleep(span)
+	time.Sleep(duration)
 	if err := c.enterPool(moved); err != nil {
 		return err
 	}
-	if err := c.lead(moved); err != nil {
+	if err := c.makeLeader(moved); err != nil {
 		return err
 	}
-	return errors.Join(c.renewEverywhere(leases), second.staysApart(leases[0]))
+	return errors.Join(c.renewEverywhere(leases), second.checkSeparate(leases[0]))
 }
 
 // saveBetweenLeases saves a snapshot. It returns a live lease that the snapshot lacks, and a revoked one that it has.
@@ -125,11 +125,11 @@ func (n neighbour) start(c *cluster, names []string, snapshot string) error {
 	if err := c.ready(); err != nil {
 		return err
 	}
-	return c.lead(c.members[0])
+	return c.makeLeader(c.members[0])
 }
 
-// lead makes this member the leader.
-func (c *cluster) lead(m *member) error {
+// makeLeader makes this member the leader.
+func (c *cluster) makeLeader(m *member) error {
 	return c.plan.within(func(ctx context.Context) error {
 		switch leader := c.leader(); leader {
 		case m:
@@ -142,8 +142,8 @@ func (c *cluster) lead(m *member) error {
 	})
 }
 
-// staysApart checks that the second cluster still serves, and does not have this lease of the first one.
-func (c *cluster) staysApart(lease int64) error {
+// checkSeparate checks that the second cluster still serves, and does not have this lease of the first one.
+func (c *cluster) checkSeparate(lease int64) error {
 	if err := errors.Join(c.ready(), c.unexpectedRepair()); err != nil {
 		return fmt.Errorf("the second cluster: %w", err)
 	}

@@ -30,9 +30,9 @@ func flagsOf(k kind, flags []string) []string {
 		return flags
 	}
 	flags = slices.Clone(flags)
-	for at, flag := range flags {
+	for i, flag := range flags {
 		if strings.HasPrefix(flag, "--watch-progress-") || strings.HasPrefix(flag, "--snapshot-catchup-") {
-			flags[at] = "--experimental" + flag[1:]
+			flags[i] = "--experimental" + flag[1:]
 		}
 	}
 	if k == etched {

@@ -112,13 +112,13 @@ func (c *cluster) enterPool(m *member) error {
 	})
 }
 
-func swapAddresses(c *cluster, rng *rand.Rand, span time.Duration) error {
-	two := c.without(scopes[0].chosen(c, rng)[0])
-	slices.SortFunc(two, func(a, b *member) int { return a.address().Compare(b.address()) })
+func swapAddresses(c *cluster, rng *rand.Rand, duration time.Duration) error {
+	pair := c.without(scopes[0].chosen(c, rng)[0])
+	slices.SortFunc(pair, func(a, b *member) int { return a.address().Compare(b.address()) })
 	// The pool has no gaps, so the member that starts first gets the address of the other one.
-	if err := errors.Join(c.leavePool(two[0], rng), c.leavePool(two[1], rng), c.enterPool(two[1])); err != nil {
+	if err := errors.Join(c.leavePool(pair[0], rng), c.leavePool(pair[1], rng), c.enterPool(pair[1])); err != nil {
 		return err
 	}
-	time.Sleep(span)
-	return c.enterPool(two[0])
+	time.Sleep(duration)
+	return c.enterPool(pair[0])
 }

@@ -39,7 +39,7 @@ type condition struct {
 	LeaderAway bool `json:",omitempty"`
 }
 
-// absence keeps a member from doing its part, until bringBack.
+// absence keeps a member from doing its part, until endAbsence.
 type absence struct {
 	name  string
 	disks bool
@@ -102,12 +102,14 @@ func (o *condition) logTime() time.Duration {
 	return o.SyncTime
 }
 
-// busy is what a machine that does other things may add to a request.
-const busy = 4 * time.Second
+// loadAllowance is what a machine that does other things may add to a request.
+const loadAllowance = 4 * time.Second
 
 // requestBound is for a request under a leader that stays. It goes to the leader, to a quorum and back, and may first wait for
 // such a round of others. Three logs are on its way, each of which may be in a sync already.
-func (p plan) requestBound() time.Duration { return busy + 4*p.RoundTrip + 6*p.Progress.logTime() }
+func (p plan) requestBound() time.Duration {
+	return loadAllowance + 4*p.RoundTrip + 6*p.Progress.logTime()
+}
 
 // recoveryBound is for requests if the leader changes: it takes some timeouts to notice a hung disk, and votes can be split.
 func (p plan) recoveryBound() time.Duration { return 4*p.requestBound() + 15*p.election() }
@@ -119,21 +121,21 @@ func (p plan) catchUpBound() time.Duration { return p.recoveryBound() + 40*p.Pro
 type stalls struct{ total, longest atomic.Int64 }
 
 func (s *stalls) measure(ctx context.Context) {
-	const step, usual = 20 * time.Millisecond, 100 * time.Millisecond
+	const step, tolerance = 20 * time.Millisecond, 100 * time.Millisecond
 	for ctx.Err() == nil {
-		began := time.Now()
+		start := time.Now()
 		time.Sleep(step)
-		if late := int64(time.Since(began) - usual); late > 0 {
-			s.total.Add(late)
-			s.longest.Store(max(s.longest.Load(), late))
+		if delay := int64(time.Since(start) - tolerance); delay > 0 {
+			s.total.Add(delay)
+			s.longest.Store(max(s.longest.Load(), delay))
 		}
 	}
 }
 
 // stopwatch gives a function that tells how long this program has run since.
 func (s *stalls) stopwatch() func() time.Duration {
-	began, before := time.Now(), s.total.Load()
-	return func() time.Duration { return time.Since(began) - time.Duration(s.total.Load()-before) }
+	start, before := time.Now(), s.total.Load()
+	return func() time.Duration { return time.Since(start) - time.Duration(s.total.Load()-before) }
 }
 
 // checkProgress brings about the condition of the plan, and fails if a bound is missed.
@@ -142,35 +144,35 @@ func (r *round) checkProgress() error {
 	defer cancel()
 	go r.stalls.measure(ctx)
 	c, o, rng := r.cluster, r.plan.Progress, rand.New(rand.NewSource(r.plan.Seed))
-	away := scopes[1].chosen(c, rng)[0]
+	absent := scopes[1].chosen(c, rng)[0]
 	if !o.LeaderAway {
-		away = c.without(away)[rng.Intn(len(r.plan.Kinds)-1)]
+		absent = c.without(absent)[rng.Intn(len(r.plan.Kinds)-1)]
 	}
-	slow, others := r.slowMembers(rng), c.without(away)
+	slow, others := r.slowMembers(rng), c.without(absent)
 	leases, err := r.keepLeases(ctx, others)
 	if err != nil {
 		return err
 	}
-	slowly := disks.Syncs{Delay: o.SyncTime, Of: o.SlowFiles}
+	slowSyncs := disks.Syncs{Delay: o.SyncTime, Of: o.SlowFiles}
 	for _, m := range slow {
-		m.hinder(slowly)
+		m.hinder(slowSyncs)
 	}
-	c.away.Store(away)
-	o.absence().begin(c, away)
+	c.away.Store(absent)
+	o.absence().begin(c, absent)
 	if err := r.probeAll(others, leases.ttl+2*time.Second); err != nil {
 		return err
 	}
-	if !slices.Contains(slow, away) {
-		slowly = disks.Syncs{}
+	if !slices.Contains(slow, absent) {
+		slowSyncs = disks.Syncs{}
 	}
-	if err := errors.Join(c.bringBack(away, slowly), r.catchesUp(away)); err != nil {
+	if err := errors.Join(c.endAbsence(absent, slowSyncs), r.awaitCatchUp(absent)); err != nil {
 		return err
 	}
 	for _, m := range slow {
 		m.disk.Set(disks.Syncs{})
 	}
 	c.away.Store(nil)
-	return errors.Join(c.heal(), leases.allStayed())
+	return errors.Join(c.heal(), leases.checkNoneExpired())
 }
 
 func (r *round) slowMembers(rng *rand.Rand) []*member {
@@ -182,8 +184,8 @@ func (r *round) slowMembers(rng *rand.Rand) []*member {
 	return nil
 }
 
-// bringBack ends the absence of a member, whose disk is then such.
-func (c *cluster) bringBack(m *member, syncs disks.Syncs) error {
+// endAbsence ends the absence of a member, whose disk is then such.
+func (c *cluster) endAbsence(m *member, syncs disks.Syncs) error {
 	c.network.Set(nil)
 	m.pause(false)
 	if m.disk != nil {
@@ -196,57 +198,57 @@ func (c *cluster) bringBack(m *member, syncs disks.Syncs) error {
 }
 
 // probeAll probes each of these members for so long.
-func (r *round) probeAll(members []*member, span time.Duration) error {
+func (r *round) probeAll(members []*member, duration time.Duration) error {
 	failures := make([]error, len(members))
-	var running sync.WaitGroup
-	for at, m := range members {
-		running.Go(func() { failures[at] = r.probe(m, clientCount+at, span) })
+	var wg sync.WaitGroup
+	for i, m := range members {
+		wg.Go(func() { failures[i] = r.probe(m, clientCount+i, duration) })
 	}
-	running.Wait()
+	wg.Wait()
 	return errors.Join(failures...)
 }
 
 // probe writes and reads at one member in turn, at least twice each. A request may miss its bound only if the leader changes,
 // which the term of the next answer shows. The first request may meet the beginning of the condition.
-func (r *round) probe(m *member, lane int, span time.Duration) error {
+func (r *round) probe(m *member, lane int, duration time.Duration) error {
 	var term uint64
-	for number, all := 0, r.stalls.stopwatch(); number < 5 || all() < span; number++ {
+	for number, elapsed := 0, r.stalls.stopwatch(); number < 5 || elapsed() < duration; number++ {
 		next := func(attempt int) request {
 			if number%2 == 1 {
 				return request{Kind: "get", Key: keysFrom, End: keysEnd}
 			}
 			return request{Kind: "put", Key: keysFrom + "0", Value: fmt.Sprintf("%d.%d.%d", lane, number, attempt)}
 		}
-		took, stalled := r.stalls.stopwatch(), r.stalls.total.Load()
-		answer, first := r.ask(m, lane, next(0))
-		for attempt, err := 1, first; err != nil; attempt++ {
-			if took() > r.plan.recoveryBound() {
-				return fmt.Errorf("no progress: %s has answered no %s for %v: %w", m.name, next(0).Kind, took(), err)
+		stopwatch, stalled := r.stalls.stopwatch(), r.stalls.total.Load()
+		response, firstErr := r.sendProbe(m, lane, next(0))
+		for attempt, err := 1, firstErr; err != nil; attempt++ {
+			if stopwatch() > r.plan.recoveryBound() {
+				return fmt.Errorf("no progress: %s has answered no %s for %v: %w", m.name, next(0).Kind, stopwatch(), err)
 			}
 			time.Sleep(50 * time.Millisecond)
-			answer, err = r.ask(m, lane, next(attempt))
+			response, err = r.sendProbe(m, lane, next(attempt))
 		}
-		excused := number == 0 || answer.Term != term || time.Duration(r.stalls.total.Load()-stalled) > busy/4
-		if first != nil && !excused {
+		excused := number == 0 || response.Term != term || time.Duration(r.stalls.total.Load()-stalled) > loadAllowance/4
+		if firstErr != nil && !excused {
 			return fmt.Errorf("no progress: a %s at %s had no answer within %v, and the leader of term %d stayed: %w",
-				next(0).Kind, m.name, r.plan.requestBound(), term, first)
+				next(0).Kind, m.name, r.plan.requestBound(), term, firstErr)
 		}
-		term = answer.Term
+		term = response.Term
 		time.Sleep(50 * time.Millisecond)
 	}
 	return nil
 }
 
-// ask sends one request, for at most the bound of a request, and adds it to the history.
-func (r *round) ask(m *member, lane int, what request) (response, error) {
+// sendProbe sends one request, for at most the bound of a request, and adds it to the history.
+func (r *round) sendProbe(m *member, lane int, req request) (response, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), r.plan.requestBound())
 	defer cancel()
-	op := operation{Client: "probe", Lane: lane, Member: m.name, Call: r.history.now(), Request: what}
-	answer, err := m.kv.Do(ctx, wire(what))
+	op := operation{Client: "probe", Lane: lane, Member: m.name, Call: r.history.now(), Request: req}
+	resp, err := m.kv.Do(ctx, wire(req))
 	switch {
 	case err == nil:
-		op.Response = answerOf(answer)
-	case what.Kind == "put":
+		op.Response = answerOf(resp)
+	case req.Kind == "put":
 		op.Response = response{Unknown: true, Err: err.Error()}
 	default:
 		return response{}, err
@@ -255,18 +257,18 @@ func (r *round) ask(m *member, lane int, what request) (response, error) {
 	return op.Response, err
 }
 
-// catchesUp waits until a member has by itself the newest revision that a client has seen by now.
-func (r *round) catchesUp(m *member) error {
-	wanted, took := r.history.newest(), r.stalls.stopwatch()
+// awaitCatchUp waits until a member has by itself the newest revision that a client has seen by now.
+func (r *round) awaitCatchUp(m *member) error {
+	want, stopwatch := r.history.newest(), r.stalls.stopwatch()
 	for {
-		ctx, cancel := context.WithTimeout(context.Background(), busy)
-		answer, err := m.kv.Get(ctx, keysFrom, clientv3.WithSerializable())
+		ctx, cancel := context.WithTimeout(context.Background(), loadAllowance)
+		response, err := m.kv.Get(ctx, keysFrom, clientv3.WithSerializable())
 		cancel()
-		if err == nil && answer.Header.Revision >= wanted {
+		if err == nil && response.Header.Revision >= want {
 			return nil
 		}
-		if took() > r.plan.catchUpBound() {
-			return fmt.Errorf("no progress: %s is not at revision %d after %v: %v %v", m.name, wanted, took(), answer, err)
+		if stopwatch() > r.plan.catchUpBound() {
+			return fmt.Errorf("no progress: %s is not at revision %d after %v: %v %v", m.name, want, stopwatch(), response, err)
 		}
 		time.Sleep(50 * time.Millisecond)
 	}

@@ -17,18 +17,18 @@ import (
 func (c *cluster) isStrict(k kind) bool { return k == etched && c.keepsKinds }
 
 func (p plan) changesKinds() bool {
-	return slices.ContainsFunc(p.Faults, func(one planned) bool {
-		return slices.ContainsFunc(kindFaults(), func(f fault) bool { return f.name == one.Name })
+	return slices.ContainsFunc(p.Faults, func(step planned) bool {
+		return slices.ContainsFunc(kindFaults(), func(f fault) bool { return f.name == step.Name })
 	})
 }
 
 // callable are the members that clients may call now.
 func (c *cluster) callable() []promises.Member {
-	var all []promises.Member
+	var members []promises.Member
 	for _, m := range c.without(c.away.Load()) {
-		all = append(all, promises.Member{Name: m.name, Address: m.client, Client: m.load, Root: m.kv, Strict: c.isStrict(m.is())})
+		members = append(members, promises.Member{Name: m.name, Address: m.client, Client: m.load, Root: m.kv, Strict: c.isStrict(m.is())})
 	}
-	return all
+	return members
 }
 
 func (c *cluster) startPromises() {
@@ -61,19 +61,19 @@ func (r *round) closePromises() (promises.Record, error) {
 }
 
 // withOutside returns the history with the revisions of keys outside the model, and adds these to `seen`.
-func withOutside(seen truth, all []operation, changes []promises.Change) []operation {
-	calls, lane := callsBefore(all), 0
-	for _, op := range all {
+func withOutside(seen truth, ops []operation, changes []promises.Change) []operation {
+	calls, lane := callsBefore(ops), 0
+	for _, op := range ops {
 		lane = max(lane, op.Lane+1)
 	}
-	all = slices.Clone(all)
+	ops = slices.Clone(ops)
 	for _, change := range changes {
 		if change.Key >= keysFrom && change.Key < keysEnd || seen[change.Revision] != nil {
 			continue
 		}
 		seen[change.Revision] = []event{{KV: kv{Key: change.Key, Mod: change.Revision}}}
-		all = append(all, operation{Client: "witness", Lane: lane, Call: min(calls(change.Revision), change.Seen), Return: change.Seen,
+		ops = append(ops, operation{Client: "witness", Lane: lane, Call: min(calls(change.Revision), change.Seen), Return: change.Seen,
 			Request: request{Kind: "outside", Key: change.Key}, Response: response{Revision: change.Revision}})
 	}
-	return all
+	return ops
 }

@@ -8,9 +8,9 @@ import (
 	"etched.local/compat-tests/robust/promises"
 )
 
-func checkBeside(changes []promises.Change, all ...operation) error {
-	inTurn(all)
-	return errorOnly((&kept{Operations: all, Promises: promises.Record{Changes: changes}}).checkModel())
+func checkBeside(changes []promises.Change, ops ...operation) error {
+	inTurn(ops)
+	return errorOnly((&kept{Operations: ops, Promises: promises.Record{Changes: changes}}).checkModel())
 }
 
 func comparedAt(revision, mod int64, succeeded bool) operation {
@@ -60,8 +60,8 @@ func TestCallsStartedAfterRevocationMustBeDenied(t *testing.T) {
 func TestCIGateSeedsCoverEveryFault(t *testing.T) {
 	var played []string
 	for seed := range int64(30) {
-		for _, one := range newPlan(seed+1, "").Faults {
-			played = append(played, one.Name)
+		for _, f := range newPlan(seed+1, "").Faults {
+			played = append(played, f.Name)
 		}
 	}
 	for _, f := range poolFaults() {

@@ -34,8 +34,8 @@ func (p plan) writeOnce(ctx context.Context, addresses []string) error {
 	for writer := range onceWriters {
 		writers.Go(func() {
 			for n := 0; ctx.Err() == nil; n++ {
-				limited, cancel := context.WithTimeout(ctx, patience+3*p.election())
-				_, _ = client.Put(limited, fmt.Sprint(oncePrefix, writer, "/", n), "")
+				callCtx, cancel := context.WithTimeout(ctx, patience+3*p.election())
+				_, _ = client.Put(callCtx, fmt.Sprint(oncePrefix, writer, "/", n), "")
 				cancel()
 				time.Sleep(p.election() / 10)
 			}

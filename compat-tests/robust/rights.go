@@ -28,105 +28,105 @@ type attempt struct {
 	Allowed       bool
 }
 
-func validateRights(all []attempt) error {
-	for _, one := range all {
-		if one.Allowed && one.Call >= one.Revoked {
+func validateRights(attempts []attempt) error {
+	for _, a := range attempts {
+		if a.Allowed && a.Call >= a.Revoked {
 			return fmt.Errorf("a revoked right is used: %s allowed %s to %s at %v, after %s at %v",
-				one.Member, one.Use, one.User, one.Call, one.Revocation, one.Revoked)
+				a.Member, a.Use, a.User, a.Call, a.Revocation, a.Revoked)
 		}
 	}
 	return nil
 }
 
-// right is what a user may do. Each one includes those before it.
-type right int
+// privilege is what a user may do. Each one includes those before it.
+type privilege int
 
 const (
-	noRight right = iota
+	noPrivilege privilege = iota
 	mayRead
 	mayWrite
 	mayAdminister
 )
 
 // tenantCall gets a name that is a user, its password, its role, and the prefix of its keys.
-type tenantCall func(ctx context.Context, by *clientv3.Client, name string) error
+type tenantCall func(ctx context.Context, client *clientv3.Client, name string) error
 
 func errorOnly[T any](_ T, err error) error { return err }
 
-func permitTenant(ctx context.Context, by *clientv3.Client, name string, what clientv3.PermissionType) error {
-	return errorOnly(by.RoleGrantPermission(ctx, name, name, clientv3.GetPrefixRangeEnd(name), what))
+func permitTenant(ctx context.Context, client *clientv3.Client, name string, permission clientv3.PermissionType) error {
+	return errorOnly(client.RoleGrantPermission(ctx, name, name, clientv3.GetPrefixRangeEnd(name), permission))
 }
 
 type revocation struct {
 	name          string
-	before, after right
+	before, after privilege
 	call          tenantCall
 }
 
 var revocations = []revocation{
-	{"RoleRevokePermission", mayWrite, noRight, func(ctx context.Context, by *clientv3.Client, name string) error {
-		return errorOnly(by.RoleRevokePermission(ctx, name, name, clientv3.GetPrefixRangeEnd(name)))
+	{"RoleRevokePermission", mayWrite, noPrivilege, func(ctx context.Context, client *clientv3.Client, name string) error {
+		return errorOnly(client.RoleRevokePermission(ctx, name, name, clientv3.GetPrefixRangeEnd(name)))
 	}},
-	{"a grant of READ", mayWrite, mayRead, func(ctx context.Context, by *clientv3.Client, name string) error {
-		return permitTenant(ctx, by, name, clientv3.PermissionType(clientv3.PermRead))
+	{"a grant of READ", mayWrite, mayRead, func(ctx context.Context, client *clientv3.Client, name string) error {
+		return permitTenant(ctx, client, name, clientv3.PermissionType(clientv3.PermRead))
 	}},
-	{"UserRevokeRole", mayWrite, noRight, func(ctx context.Context, by *clientv3.Client, name string) error {
-		return errorOnly(by.UserRevokeRole(ctx, name, name))
+	{"UserRevokeRole", mayWrite, noPrivilege, func(ctx context.Context, client *clientv3.Client, name string) error {
+		return errorOnly(client.UserRevokeRole(ctx, name, name))
 	}},
-	{"RoleDelete", mayWrite, noRight, func(ctx context.Context, by *clientv3.Client, name string) error {
-		return errorOnly(by.RoleDelete(ctx, name))
+	{"RoleDelete", mayWrite, noPrivilege, func(ctx context.Context, client *clientv3.Client, name string) error {
+		return errorOnly(client.RoleDelete(ctx, name))
 	}},
-	{"UserDelete", mayAdminister, noRight, func(ctx context.Context, by *clientv3.Client, name string) error {
-		return errorOnly(by.UserDelete(ctx, name))
+	{"UserDelete", mayAdminister, noPrivilege, func(ctx context.Context, client *clientv3.Client, name string) error {
+		return errorOnly(client.UserDelete(ctx, name))
 	}},
-	{"the loss of the role root", mayAdminister, noRight, func(ctx context.Context, by *clientv3.Client, name string) error {
-		return errorOnly(by.UserRevokeRole(ctx, name, string(root)))
+	{"the loss of the role root", mayAdminister, noPrivilege, func(ctx context.Context, client *clientv3.Client, name string) error {
+		return errorOnly(client.UserRevokeRole(ctx, name, string(root)))
 	}},
 }
 
-type use struct {
+type guardedCall struct {
 	name  string
-	needs right
+	needs privilege
 	// strict is whether etcd is known to allow it too long.
 	strict bool
 	call   tenantCall
 }
 
-var uses = []use{
-	{"Range", mayRead, false, func(ctx context.Context, by *clientv3.Client, name string) error {
-		return errorOnly(by.Get(ctx, name))
+var guardedCalls = []guardedCall{
+	{"Range", mayRead, false, func(ctx context.Context, client *clientv3.Client, name string) error {
+		return errorOnly(client.Get(ctx, name))
 	}},
-	{"a Txn that reads", mayRead, false, func(ctx context.Context, by *clientv3.Client, name string) error {
-		return errorOnly(by.Txn(ctx).Then(clientv3.OpGet(name)).Commit())
+	{"a Txn that reads", mayRead, false, func(ctx context.Context, client *clientv3.Client, name string) error {
+		return errorOnly(client.Txn(ctx).Then(clientv3.OpGet(name)).Commit())
 	}},
-	{"a Txn that only compares", mayRead, true, func(ctx context.Context, by *clientv3.Client, name string) error {
-		return errorOnly(by.Txn(ctx).If(clientv3.Compare(clientv3.Version(name), "=", 0)).Commit())
+	{"a Txn that only compares", mayRead, true, func(ctx context.Context, client *clientv3.Client, name string) error {
+		return errorOnly(client.Txn(ctx).If(clientv3.Compare(clientv3.Version(name), "=", 0)).Commit())
 	}},
-	{"Put", mayWrite, false, func(ctx context.Context, by *clientv3.Client, name string) error {
-		return errorOnly(by.Put(ctx, name, ""))
+	{"Put", mayWrite, false, func(ctx context.Context, client *clientv3.Client, name string) error {
+		return errorOnly(client.Put(ctx, name, ""))
 	}},
-	{"DeleteRange", mayWrite, false, func(ctx context.Context, by *clientv3.Client, name string) error {
-		return errorOnly(by.Delete(ctx, name))
+	{"DeleteRange", mayWrite, false, func(ctx context.Context, client *clientv3.Client, name string) error {
+		return errorOnly(client.Delete(ctx, name))
 	}},
-	{"a nested Txn", mayWrite, true, func(ctx context.Context, by *clientv3.Client, name string) error {
-		return errorOnly(by.Txn(ctx).Then(clientv3.OpTxn(nil, []clientv3.Op{clientv3.OpPut(name, "")}, nil)).Commit())
+	{"a nested Txn", mayWrite, true, func(ctx context.Context, client *clientv3.Client, name string) error {
+		return errorOnly(client.Txn(ctx).Then(clientv3.OpTxn(nil, []clientv3.Op{clientv3.OpPut(name, "")}, nil)).Commit())
 	}},
-	{"Resign", mayWrite, true, func(ctx context.Context, by *clientv3.Client, name string) error {
+	{"Resign", mayWrite, true, func(ctx context.Context, client *clientv3.Client, name string) error {
 		leader := &electionpb.LeaderKey{Name: []byte(name), Key: []byte(name + "/1"), Rev: 1, Lease: 1}
-		return errorOnly(electionpb.NewElectionClient(by.ActiveConnection()).Resign(ctx, &electionpb.ResignRequest{Leader: leader}))
+		return errorOnly(electionpb.NewElectionClient(client.ActiveConnection()).Resign(ctx, &electionpb.ResignRequest{Leader: leader}))
 	}},
-	{"UserList", mayAdminister, false, func(ctx context.Context, by *clientv3.Client, _ string) error {
-		return errorOnly(by.UserList(ctx))
+	{"UserList", mayAdminister, false, func(ctx context.Context, client *clientv3.Client, _ string) error {
+		return errorOnly(client.UserList(ctx))
 	}},
-	{"Compact", mayAdminister, true, func(ctx context.Context, by *clientv3.Client, _ string) error {
+	{"Compact", mayAdminister, true, func(ctx context.Context, client *clientv3.Client, _ string) error {
 		// Only a caller with the right learns that the revision is wrong.
-		if _, err := by.Compact(ctx, 1<<60); !errors.Is(err, rpctypes.ErrFutureRev) {
+		if _, err := client.Compact(ctx, 1<<60); !errors.Is(err, rpctypes.ErrFutureRev) {
 			return err
 		}
 		return nil
 	}},
-	{"TimeToLive", mayRead, true, func(ctx context.Context, by *clientv3.Client, name string) error {
-		response, err := by.TimeToLive(ctx, tenantLease(name), clientv3.WithAttachedKeys())
+	{"TimeToLive", mayRead, true, func(ctx context.Context, client *clientv3.Client, name string) error {
+		response, err := client.TimeToLive(ctx, tenantLease(name), clientv3.WithAttachedKeys())
 		if err == nil && len(response.Keys) == 0 {
 			return rpctypes.ErrLeaseNotFound
 		}
@@ -148,10 +148,10 @@ type tenant struct {
 }
 
 // revokeRights takes turns until the context ends, and returns all attempts.
-func (c *cluster) revokeRights(ctx context.Context) (all []attempt) {
+func (c *cluster) revokeRights(ctx context.Context) (attempts []attempt) {
 	rng := rand.New(rand.NewSource(c.plan.Seed))
 	anyMember := func() *member { return scopes[0].chosen(c, rng)[0] }
-	var trying sync.WaitGroup
+	var wg sync.WaitGroup
 	var mu sync.Mutex
 	// It grows after each failure, so that a turn succeeds on a slow machine.
 	timeout := hurry + 3*c.plan.RoundTrip
@@ -169,20 +169,20 @@ func (c *cluster) revokeRights(ctx context.Context) (all []attempt) {
 		}
 		revoked := c.history.now()
 		for _, m := range c.list() {
-			for _, u := range uses {
+			for _, u := range guardedCalls {
 				if u.needs > t.revocation.after && u.needs <= t.revocation.before && (!u.strict || c.isStrict(m.is())) {
-					trying.Go(func() {
-						one := c.try(ctx, m, t, u, revoked)
+					wg.Go(func() {
+						a := c.try(ctx, m, t, u, revoked)
 						mu.Lock()
 						defer mu.Unlock()
-						all = append(all, one)
+						attempts = append(attempts, a)
 					})
 				}
 			}
 		}
 	}
-	trying.Wait()
-	return all
+	wg.Wait()
+	return attempts
 }
 
 // admit makes the user, logs in, and uses the right once. No step is repeated.
@@ -215,8 +215,8 @@ func (t *tenant) withToken(ctx context.Context) context.Context {
 // revoke returns whether a member has confirmed the revocation.
 func (c *cluster) revoke(ctx context.Context, t *tenant, anyMember func() *member, timeout time.Duration) bool {
 	for range 4 {
-		limited, cancel := context.WithTimeout(ctx, timeout)
-		err := t.revocation.call(limited, anyMember().kv, t.name)
+		callCtx, cancel := context.WithTimeout(ctx, timeout)
+		err := t.revocation.call(callCtx, anyMember().kv, t.name)
 		cancel()
 		if err == nil {
 			return true
@@ -225,10 +225,10 @@ func (c *cluster) revoke(ctx context.Context, t *tenant, anyMember func() *membe
 	return false
 }
 
-func (c *cluster) try(ctx context.Context, m *member, t *tenant, u use, revoked time.Duration) attempt {
+func (c *cluster) try(ctx context.Context, m *member, t *tenant, u guardedCall, revoked time.Duration) attempt {
 	ctx, cancel := context.WithTimeout(t.withToken(ctx), patience)
 	defer cancel()
-	one := attempt{User: t.name, Use: u.name, Member: m.name, Revocation: t.revocation.name, Revoked: revoked, Call: c.history.now()}
-	one.Allowed = u.call(ctx, m.anonymous, t.name) == nil
-	return one
+	a := attempt{User: t.name, Use: u.name, Member: m.name, Revocation: t.revocation.name, Revoked: revoked, Call: c.history.now()}
+	a.Allowed = u.call(ctx, m.anonymous, t.name) == nil
+	return a
 }

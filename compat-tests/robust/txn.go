@@ -50,15 +50,15 @@ func (r request) onlyReads() bool {
 
 // validateFresh finds a Txn that is answered at an older revision than a call before it. The model refuses this too,
 // but cannot name the operation.
-func validateFresh(all []operation) error {
-	answered := slices.DeleteFunc(slices.Clone(all), func(op operation) bool { return op.Response.Revision == 0 })
-	slices.SortFunc(answered, func(a, b operation) int { return cmp.Compare(b.Response.Revision, a.Response.Revision) })
+func validateFresh(ops []operation) error {
+	completed := slices.DeleteFunc(slices.Clone(ops), func(op operation) bool { return op.Response.Revision == 0 })
+	slices.SortFunc(completed, func(a, b operation) int { return cmp.Compare(b.Response.Revision, a.Response.Revision) })
 	// first has returned first among those with a higher revision than the current one.
 	first, next := operation{Return: open}, 0
-	for _, op := range answered {
-		for ; answered[next].Response.Revision > op.Response.Revision; next++ {
-			if answered[next].Return < first.Return {
-				first = answered[next]
+	for _, op := range completed {
+		for ; completed[next].Response.Revision > op.Response.Revision; next++ {
+			if completed[next].Return < first.Return {
+				first = completed[next]
 			}
 		}
 		if op.Request.Kind == "txn" && !op.Request.Serializable && first.Return < op.Call {

@@ -28,15 +28,15 @@ import (
 // group is calls that share a server. A call finds what the earlier ones have left, but it must not need that.
 type group struct {
 	name  string
-	start func(s *site)
+	start func(f *fixture)
 	calls []call
 }
 
 // call is a row of the result. The numbers in its name are those of size 1.
 type call struct {
 	name string
-	// times is how often it is made at size 1.
-	times int
+	// repetitions is how often it is made at size 1.
+	repetitions int
 	// work says how much more there is to do at size 10.
 	work    int
 	prepare prepare
@@ -44,7 +44,7 @@ type call struct {
 
 // prepare is not measured. It returns the step that is, which gets the number of the repetition.
 type (
-	prepare func(s *site) step
+	prepare func(f *fixture) step
 	step    func(i int)
 )
 
@@ -64,17 +64,17 @@ type row struct {
 }
 
 func TestCallCosts(t *testing.T) {
-	only, err := regexp.Compile(os.Getenv("ETCHED_CALLS"))
+	filter, err := regexp.Compile(os.Getenv("ETCHED_CALLS"))
 	require.NoError(t, err)
 	var rows []row
 	for _, g := range slices.Concat(keyGroups, sessionGroups, authGroups, clusterGroups, clientGroups) {
-		g.calls = slices.DeleteFunc(g.calls, func(c call) bool { return !only.MatchString(g.name + ": " + c.name) })
+		g.calls = slices.DeleteFunc(g.calls, func(c call) bool { return !filter.MatchString(g.name + ": " + c.name) })
 		if len(g.calls) > 0 {
 			t.Run(g.name, func(t *testing.T) {
-				sites := g.sites(t)
+				fixtures := g.fixtures(t)
 				for _, c := range g.calls {
 					c.name = g.name + ": " + c.name
-					rows = append(rows, c.measure(slices.Clone(sites)))
+					rows = append(rows, c.measure(slices.Clone(fixtures)))
 				}
 			})
 		}
@@ -88,73 +88,73 @@ func TestCallCosts(t *testing.T) {
 	})
 }
 
-// sites starts both servers at both sizes.
-func (g group) sites(t *testing.T) (sites []site) {
+// fixtures starts both servers at both sizes.
+func (g group) fixtures(t *testing.T) (fixtures []fixture) {
 	for _, size := range []int{1, 10} {
 		for _, kind := range []harness.Kind{harness.Etcd, harness.Etched} {
-			s := site{T: t, kind: kind, size: size, ctx: t.Context(), committed: new(uint64), commitDelay: commitDelays[kind]}
-			g.start(&s)
-			sites = append(sites, s)
+			f := fixture{T: t, kind: kind, size: size, ctx: t.Context(), committed: new(uint64), commitDelay: commitDelays[kind]}
+			g.start(&f)
+			fixtures = append(fixtures, f)
 		}
 	}
-	return sites
+	return fixtures
 }
 
-// measure lets the sites take turns, and waits for their commits together.
-func (c call) measure(sites []site) row {
+// measure lets the fixtures take turns, and waits for their commits together.
+func (c call) measure(fixtures []fixture) row {
 	var commits sync.WaitGroup
 	defer commits.Wait()
-	steps, costs := make([]step, len(sites)), make([]cost, len(sites))
-	for n := range sites {
-		s := &sites[n]
-		s.call, s.times = c.name, c.times
-		if s.size > 1 && c.work == linear {
-			s.times = (c.times + 4) / 5
+	steps, costs := make([]step, len(fixtures)), make([]cost, len(fixtures))
+	for n := range fixtures {
+		f := &fixtures[n]
+		f.call, f.repetitions = c.name, c.repetitions
+		if f.size > 1 && c.work == linear {
+			f.repetitions = (c.repetitions + 4) / 5
 		}
 		var cancel context.CancelFunc
-		s.ctx, cancel = context.WithTimeout(s.ctx, 2*time.Minute)
+		f.ctx, cancel = context.WithTimeout(f.ctx, 2*time.Minute)
 		defer cancel()
-		steps[n] = c.prepare(s)
-		commits.Go(s.awaitCommit)
+		steps[n] = c.prepare(f)
+		commits.Go(f.awaitCommit)
 	}
 	commits.Wait()
-	for n := range sites {
-		s := &sites[n]
-		each := func(all time.Duration) float64 { return all.Seconds() * 1e6 / float64(s.times) }
-		before, began := s.cpu(), time.Now()
-		for i := range s.times {
+	for n := range fixtures {
+		f := &fixtures[n]
+		perCall := func(total time.Duration) float64 { return total.Seconds() * 1e6 / float64(f.repetitions) }
+		before, start := f.cpu(), time.Now()
+		for i := range f.repetitions {
 			steps[n](i)
 		}
-		costs[n].wall = each(time.Since(began))
+		costs[n].wall = perCall(time.Since(start))
 		commits.Go(func() {
-			s.awaitCommit()
-			costs[n].cpu = each(s.cpu() - before)
+			f.awaitCommit()
+			costs[n].cpu = perCall(f.cpu() - before)
 		})
 	}
 	commits.Wait()
 	r := row{c, map[harness.Kind][]cost{}}
-	for n, s := range sites {
-		r.costs[s.kind] = append(r.costs[s.kind], costs[n])
+	for n, f := range fixtures {
+		r.costs[f.kind] = append(r.costs[f.kind], costs[n])
 	}
 	return r
 }
 
 func (r row) ratio(size int) cost {
-	ours, theirs := r.costs[harness.Etched][size], r.costs[harness.Etcd][size]
-	return cost{ours.cpu / theirs.cpu, ours.wall / theirs.wall}
+	etched, etcd := r.costs[harness.Etched][size], r.costs[harness.Etcd][size]
+	return cost{etched.cpu / etcd.cpu, etched.wall / etcd.wall}
 }
 
 func (r row) growth(kind harness.Kind) float64 { return r.costs[kind][1].cpu / r.costs[kind][0].cpu }
 
-func show(title string, rows []row, most int, badness func(row) float64) {
-	slices.SortStableFunc(rows, func(a, b row) int { return cmp.Compare(badness(b), badness(a)) })
+func show(title string, rows []row, limit int, score func(row) float64) {
+	slices.SortStableFunc(rows, func(a, b row) int { return cmp.Compare(score(b), score(a)) })
 	fmt.Printf("\n%s. Ratios are etched / etcd, at size 1 and 10.\n", title)
 	fmt.Println("  CPU ratio   wall ratio   etched's CPU, us   growth of CPU")
 	fmt.Println("    1    10      1    10        1        10   etched  etcd work")
-	for _, r := range rows[:min(most, len(rows))] {
-		ours := r.costs[harness.Etched]
+	for _, r := range rows[:min(limit, len(rows))] {
+		etched := r.costs[harness.Etched]
 		fmt.Printf("%5.2f %5.2f  %5.2f %5.2f %8.0f %9.0f   %6.1f %5.1f %4d  %s\n",
-			r.ratio(0).cpu, r.ratio(1).cpu, r.ratio(0).wall, r.ratio(1).wall, ours[0].cpu, ours[1].cpu,
+			r.ratio(0).cpu, r.ratio(1).cpu, r.ratio(0).wall, r.ratio(1).wall, etched[0].cpu, etched[1].cpu,
 			r.growth(harness.Etched), r.growth(harness.Etcd), r.work, r.name)
 	}
 }

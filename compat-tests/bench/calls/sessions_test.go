@@ -14,9 +14,9 @@ import (
 )
 
 var sessionGroups = []group{
-	{"200 leases", leased, []call{
-		{"LeaseLeases", 100, linear, same((*site).LeaseLeases, &pb.LeaseLeasesRequest{})},
-		{"LeaseGrant", 100, constant, each(func(s *site, _ int) { s.grant() })},
+	{"200 leases", withLeases, []call{
+		{"LeaseLeases", 100, linear, repeatRequest((*fixture).LeaseLeases, &pb.LeaseLeasesRequest{})},
+		{"LeaseGrant", 100, constant, simpleStep(func(f *fixture, _ int) { f.grant() })},
 		{"LeaseKeepAlive", 300, constant, renewals(1, 0)},
 		{"LeaseTimeToLive", 300, constant, timeToLive(false)},
 		{"LeaseTimeToLive, 100 keys", 200, linear, timeToLive(true)},
@@ -24,20 +24,20 @@ var sessionGroups = []group{
 		{"LeaseRevoke, no keys", 100, constant, revocation(0)},
 		{"LeaseRevoke, 100 keys", 20, linear, revocation(100)},
 	}},
-	{"watches", alone, []call{
-		{"create and cancel beside 100", 200, constant, func(s *site) step {
-			stream := s.watchers(100*s.size, &pb.WatchCreateRequest{})
+	{"watches", singleMember, []call{
+		{"create and cancel beside 100", 200, constant, func(f *fixture) step {
+			stream := f.watchers(100*f.size, &pb.WatchCreateRequest{})
 			return func(i int) {
-				id := s.create(stream, &pb.WatchCreateRequest{Key: key(pods, i), RangeEnd: end(pods)})
-				s.check(stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: id}}}))
-				require.True(s, receive(s, stream.Recv).Canceled)
+				id := f.create(stream, &pb.WatchCreateRequest{Key: key(pods, i), RangeEnd: prefixEnd(pods)})
+				f.check(stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: id}}}))
+				require.True(f, receive(f, stream.Recv).Canceled)
 			}
 		}},
-		{"progress of 100", 300, linear, func(s *site) step {
-			stream := s.watchers(100*s.size, &pb.WatchCreateRequest{})
+		{"progress of 100", 300, linear, func(f *fixture) step {
+			stream := f.watchers(100*f.size, &pb.WatchCreateRequest{})
 			return func(int) {
-				s.check(stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}}))
-				receive(s, stream.Recv)
+				f.check(stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}}))
+				receive(f, stream.Recv)
 			}
 		}},
 		{"event for 20", 50, linear, events(20, 256, &pb.WatchCreateRequest{})},
@@ -46,162 +46,162 @@ var sessionGroups = []group{
 			events(20, 256, &pb.WatchCreateRequest{Filters: []pb.WatchCreateRequest_FilterType{pb.WatchCreateRequest_NOPUT}})},
 		{"event of 1 MB for 1, prev_kv, fragment", 10, linear, events(1, 1e6, &pb.WatchCreateRequest{PrevKv: true, Fragment: true})},
 	}},
-	{"concurrency", alone, []call{
-		{"Campaign and Resign", 50, constant, func(s *site) step {
-			election, lease := v3electionpb.NewElectionClient(s.conn), s.grant()
+	{"concurrency", singleMember, []call{
+		{"Campaign and Resign", 50, constant, func(f *fixture) step {
+			election, lease := v3electionpb.NewElectionClient(f.conn), f.grant()
 			return func(int) {
-				won := ask(s, election.Campaign, &v3electionpb.CampaignRequest{Name: []byte(s.own(0)), Lease: lease})
-				ask(s, election.Resign, &v3electionpb.ResignRequest{Leader: won.Leader})
+				campaign := mustCall(f, election.Campaign, &v3electionpb.CampaignRequest{Name: []byte(f.callPrefix(0)), Lease: lease})
+				mustCall(f, election.Resign, &v3electionpb.ResignRequest{Leader: campaign.Leader})
 			}
 		}},
-		{"Leader of 20", 200, linear, func(s *site) step {
-			election := v3electionpb.NewElectionClient(s.conn)
-			s.fill(s.own(0), 20*s.size, 16, 0)
-			return func(int) { ask(s, election.Leader, &v3electionpb.LeaderRequest{Name: []byte(s.own(0))}) }
+		{"Leader of 20", 200, linear, func(f *fixture) step {
+			election := v3electionpb.NewElectionClient(f.conn)
+			f.fill(f.callPrefix(0), 20*f.size, 16, 0)
+			return func(int) { mustCall(f, election.Leader, &v3electionpb.LeaderRequest{Name: []byte(f.callPrefix(0))}) }
 		}},
 		{"Proclaim, 10 Observe", 50, linear, proclaim},
 	}},
 	// New servers, because the locks of etcd can hang after a hundred observers have left at once.
-	{"locks", alone, []call{{"Lock and Unlock, 20 wait", 100, linear, lock}}},
+	{"locks", singleMember, []call{{"Lock and Unlock, 20 wait", 100, linear, lock}}},
 }
 
-func leased(s *site) {
-	s.start(1)
-	for range 200 * s.size {
-		s.grant()
+func withLeases(f *fixture) {
+	f.start(1)
+	for range 200 * f.size {
+		f.grant()
 	}
 }
 
 // leaseOf grants a lease with so many keys at size 1.
-func (s *site) leaseOf(keys int) int64 {
-	lease := s.grant()
-	if ask(s, s.AuthStatus, &pb.AuthStatusRequest{}).Enabled {
+func (f *fixture) leaseOf(keys int) int64 {
+	lease := f.grant()
+	if mustCall(f, f.AuthStatus, &pb.AuthStatusRequest{}).Enabled {
 		// For other users, each Put checks all keys of the lease. etcd would time out.
-		s = new(*s)
-		s.login(root)
+		f = new(*f)
+		f.login(root)
 	}
-	s.fill(fmt.Sprint("/leased/", lease), keys*s.size, 16, lease)
+	f.fill(fmt.Sprint("/leased/", lease), keys*f.size, 16, lease)
 	return lease
 }
 
-func renewals(atOnce, keys int) prepare {
-	return func(s *site) step {
-		request := &pb.LeaseKeepAliveRequest{ID: s.leaseOf(keys)}
-		stream, err := s.LeaseKeepAlive(s.ctx)
-		s.check(err)
+func renewals(concurrency, keys int) prepare {
+	return func(f *fixture) step {
+		request := &pb.LeaseKeepAliveRequest{ID: f.leaseOf(keys)}
+		stream, err := f.LeaseKeepAlive(f.ctx)
+		f.check(err)
 		return func(int) {
-			for range atOnce {
-				s.check(stream.Send(request))
+			for range concurrency {
+				f.check(stream.Send(request))
 			}
-			for range atOnce {
-				require.Positive(s, receive(s, stream.Recv).TTL)
+			for range concurrency {
+				require.Positive(f, receive(f, stream.Recv).TTL)
 			}
 		}
 	}
 }
 
 func timeToLive(keys bool) prepare {
-	return func(s *site) step {
-		return same((*site).LeaseTimeToLive, &pb.LeaseTimeToLiveRequest{ID: s.leaseOf(100), Keys: keys})(s)
+	return func(f *fixture) step {
+		return repeatRequest((*fixture).LeaseTimeToLive, &pb.LeaseTimeToLiveRequest{ID: f.leaseOf(100), Keys: keys})(f)
 	}
 }
 
-func attach(s *site) step {
-	return same((*site).Put, &pb.PutRequest{Key: key(s.own(0), 0), Lease: s.leaseOf(100)})(s)
+func attach(f *fixture) step {
+	return repeatRequest((*fixture).Put, &pb.PutRequest{Key: key(f.callPrefix(0), 0), Lease: f.leaseOf(100)})(f)
 }
 
 func revocation(keys int) prepare {
-	return func(s *site) step {
+	return func(f *fixture) step {
 		var leases []int64
-		for range s.times {
-			leases = append(leases, s.leaseOf(keys))
+		for range f.repetitions {
+			leases = append(leases, f.leaseOf(keys))
 		}
-		return func(i int) { ask(s, s.LeaseRevoke, &pb.LeaseRevokeRequest{ID: leases[i]}) }
+		return func(i int) { mustCall(f, f.LeaseRevoke, &pb.LeaseRevokeRequest{ID: leases[i]}) }
 	}
 }
 
 // watchers opens a stream with watchers of the call's own keys.
-func (s *site) watchers(count int, request *pb.WatchCreateRequest) pb.Watch_WatchClient {
-	stream, err := s.Watch(s.ctx)
-	s.check(err)
-	request.Key, request.RangeEnd = key(s.own(0), 0), end(s.own(0))
+func (f *fixture) watchers(count int, request *pb.WatchCreateRequest) pb.Watch_WatchClient {
+	stream, err := f.Watch(f.ctx)
+	f.check(err)
+	request.Key, request.RangeEnd = key(f.callPrefix(0), 0), prefixEnd(f.callPrefix(0))
 	for range count {
-		s.create(stream, request)
+		f.create(stream, request)
 	}
 	return stream
 }
 
-func (s *site) create(stream pb.Watch_WatchClient, request *pb.WatchCreateRequest) int64 {
-	s.check(stream.Send(harness.CreateRequest(request)))
-	answer := receive(s, stream.Recv)
-	require.True(s, answer.Created && !answer.Canceled, s.call)
-	return answer.WatchId
+func (f *fixture) create(stream pb.Watch_WatchClient, request *pb.WatchCreateRequest) int64 {
+	f.check(stream.Send(harness.CreateRequest(request)))
+	response := receive(f, stream.Recv)
+	require.True(f, response.Created && !response.Canceled, f.call)
+	return response.WatchId
 }
 
-func (s *site) await(stream pb.Watch_WatchClient, events int) {
+func (f *fixture) await(stream pb.Watch_WatchClient, events int) {
 	for events > 0 {
-		events -= len(receive(s, stream.Recv).Events)
+		events -= len(receive(f, stream.Recv).Events)
 	}
 }
 
 func events(watchers, valueSize int, request *pb.WatchCreateRequest) prepare {
-	return func(s *site) step {
-		stream := s.watchers(watchers*s.size, request)
+	return func(f *fixture) step {
+		stream := f.watchers(watchers*f.size, request)
 		put := &pb.PutRequest{Key: request.Key, Value: value(0, valueSize)}
 		return func(int) {
-			ask(s, s.Put, put)
+			mustCall(f, f.Put, put)
 			if request.Filters == nil {
-				s.await(stream, watchers*s.size)
+				f.await(stream, watchers*f.size)
 			}
 		}
 	}
 }
 
-func history(previous bool) prepare {
-	return each(func(s *site, _ int) {
-		stream, err := s.Watch(s.ctx)
-		s.check(err)
-		s.create(stream, &pb.WatchCreateRequest{Key: key(pods, 0), RangeEnd: end(pods), StartRevision: 1, PrevKv: previous})
-		s.await(stream, 2000*s.size)
+func history(prevKV bool) prepare {
+	return simpleStep(func(f *fixture, _ int) {
+		stream, err := f.Watch(f.ctx)
+		f.check(err)
+		f.create(stream, &pb.WatchCreateRequest{Key: key(pods, 0), RangeEnd: prefixEnd(pods), StartRevision: 1, PrevKv: prevKV})
+		f.await(stream, 2000*f.size)
 	})
 }
 
 // lock passes a lock on. Whoever has given it up asks for it again.
-func lock(s *site) step {
+func lock(f *fixture) step {
 	type turn struct {
 		lease int64
 		key   []byte
 		err   error
 	}
-	locks, name, turns := v3lockpb.NewLockClient(s.conn), s.own(0), make(chan turn, 20*s.size)
+	locks, name, turns := v3lockpb.NewLockClient(f.conn), f.callPrefix(0), make(chan turn, 20*f.size)
 	queue := func(lease int64) {
-		held, err := locks.Lock(s.ctx, &v3lockpb.LockRequest{Name: []byte(name), Lease: lease})
+		held, err := locks.Lock(f.ctx, &v3lockpb.LockRequest{Name: []byte(name), Lease: lease})
 		turns <- turn{lease, held.GetKey(), err}
 	}
 	for range cap(turns) {
-		go queue(s.grant())
+		go queue(f.grant())
 	}
 	return func(int) {
 		held := <-turns
-		s.check(held.err)
-		ask(s, locks.Unlock, &v3lockpb.UnlockRequest{Key: held.key})
+		f.check(held.err)
+		mustCall(f, locks.Unlock, &v3lockpb.UnlockRequest{Key: held.key})
 		go queue(held.lease)
 	}
 }
 
-func proclaim(s *site) step {
-	election, name := v3electionpb.NewElectionClient(s.conn), []byte(s.own(0))
-	won := ask(s, election.Campaign, &v3electionpb.CampaignRequest{Name: name, Lease: s.grant()})
+func proclaim(f *fixture) step {
+	election, name := v3electionpb.NewElectionClient(f.conn), []byte(f.callPrefix(0))
+	campaign := mustCall(f, election.Campaign, &v3electionpb.CampaignRequest{Name: name, Lease: f.grant()})
 	var observers []v3electionpb.Election_ObserveClient
-	for range 10 * s.size {
-		observer := ask(s, election.Observe, &v3electionpb.LeaderRequest{Name: name})
-		receive(s, observer.Recv)
+	for range 10 * f.size {
+		observer := mustCall(f, election.Observe, &v3electionpb.LeaderRequest{Name: name})
+		receive(f, observer.Recv)
 		observers = append(observers, observer)
 	}
 	return func(i int) {
-		ask(s, election.Proclaim, &v3electionpb.ProclaimRequest{Leader: won.Leader, Value: value(i, 16)})
+		mustCall(f, election.Proclaim, &v3electionpb.ProclaimRequest{Leader: campaign.Leader, Value: value(i, 16)})
 		for _, observer := range observers {
-			receive(s, observer.Recv)
+			receive(f, observer.Recv)
 		}
 	}
 }

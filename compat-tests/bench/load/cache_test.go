@@ -24,9 +24,9 @@ func TestCachedReadRequestsProgressAtMostOncePerInterval(t *testing.T) {
 			requests int
 		}{{1, 0, 0}, {2, 0, 1}, {2, 0, 1}, {3, askEvery, 2}} {
 			storeRevision = read.revision
-			began := time.Now()
+			start := time.Now()
 			require.NoError(t, cache.await(t.Context(), read.revision))
-			require.Equal(t, read.wait, time.Since(began))
+			require.Equal(t, read.wait, time.Since(start))
 			require.Equal(t, read.requests, requests)
 		}
 	})

@@ -31,9 +31,9 @@ func writeCertificates(folder string) error {
 	authority.IsCA, authority.BasicConstraintsValid, authority.KeyUsage = true, true, x509.KeyUsageCertSign
 	member.IPAddresses, member.KeyUsage = []net.IP{net.IPv4(127, 0, 0, 1)}, x509.KeyUsageDigitalSignature
 	member.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}
-	signer, first := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	key, second := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err := errors.Join(first, second); err != nil {
+	signer, signerErr := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	key, keyErr := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err := errors.Join(signerErr, keyErr); err != nil {
 		return err
 	}
 	writer := func(name, kind string) func([]byte, error) error {

@@ -90,8 +90,8 @@ func runQuiet(ctx context.Context, b *bench) error {
 
 // fillBulk writes the keys for lists and compares, unless they are there.
 func (b *bench) fillBulk(ctx context.Context) error {
-	have, err := b.conns[0].Get(ctx, bulkPrefix, clientv3.WithPrefix(), clientv3.WithCountOnly())
-	if err != nil || have.Count == bulkKeys {
+	existing, err := b.conns[0].Get(ctx, bulkPrefix, clientv3.WithPrefix(), clientv3.WithCountOnly())
+	if err != nil || existing.Count == bulkKeys {
 		return err
 	}
 	values := b.values()
@@ -127,11 +127,11 @@ func holdLeases(ctx context.Context, conn *clientv3.Client) (func() (float64, er
 	}
 	return func() (lost float64, _ error) {
 		for _, lease := range leases {
-			left, err := conn.TimeToLive(ctx, lease)
+			ttl, err := conn.TimeToLive(ctx, lease)
 			if err != nil {
 				return 0, err
 			}
-			if left.TTL < 0 {
+			if ttl.TTL < 0 {
 				lost++
 			}
 		}
@@ -158,9 +158,9 @@ func (b *bench) startFlood(ctx context.Context) (func() error, error) {
 		return nil, errors.Join(errors.New("the flood did not begin"), flood.Wait())
 	}
 	return func() error {
-		var told report
-		err := errors.Join(input.Close(), json.NewDecoder(lines).Decode(&told), flood.Wait())
-		b.report.Parts = append(b.report.Parts, told.Parts...)
+		var floodReport report
+		err := errors.Join(input.Close(), json.NewDecoder(lines).Decode(&floodReport), flood.Wait())
+		b.report.Parts = append(b.report.Parts, floodReport.Parts...)
 		return err
 	}, nil
 }
@@ -177,7 +177,7 @@ func runFlood(ctx context.Context, b *bench) error {
 		return err
 	}
 	go b.compactOften(ctx)
-	var lock sync.Mutex
+	var mu sync.Mutex
 	outcomes := map[string]*outcome{}
 	for kind, clients := range floodKinds {
 		if b.flood != kind && b.flood != "all" {
@@ -188,29 +188,29 @@ func runFlood(ctx context.Context, b *bench) error {
 		for worker := range clients {
 			go func() {
 				for n := int64(worker); ctx.Err() == nil; n += int64(clients) {
-					began := time.Now()
+					start := time.Now()
 					err := request(ctx, b.conn(worker), n)
-					lock.Lock()
-					outcomes[kind].add(time.Since(began), err)
-					lock.Unlock()
+					mu.Lock()
+					outcomes[kind].add(time.Since(start), err)
+					mu.Unlock()
 				}
 			}()
 		}
 	}
 	time.Sleep(floodWarmUp)
-	lock.Lock()
+	mu.Lock()
 	for _, o := range outcomes {
 		o.operations, o.latency = 0, histogram{}
 	}
-	lock.Unlock()
+	mu.Unlock()
 	fmt.Println()
-	began := time.Now()
+	start := time.Now()
 	_, err := io.Copy(io.Discard, os.Stdin)
 	// Requests that are under way now count for nothing.
-	lock.Lock()
-	defer lock.Unlock()
+	mu.Lock()
+	defer mu.Unlock()
 	for kind, o := range outcomes {
-		o.took = time.Since(began)
+		o.took = time.Since(start)
 		err = errors.Join(err, b.measure(kind, func() *outcome { return o }))
 	}
 	return err
@@ -250,9 +250,9 @@ func (b *bench) floodRequest(kind string) func(context.Context, *clientv3.Client
 		}
 	}
 	return func(ctx context.Context, conn *clientv3.Client, _ int64) error {
-		all := clientv3.Compare(clientv3.Value(bulkPrefix), "!=", "none").WithRange(end)
-		answer, err := conn.Txn(ctx).If(all).Then(clientv3.OpPut("compared", "")).Commit()
-		if err == nil && !answer.Succeeded {
+		compare := clientv3.Compare(clientv3.Value(bulkPrefix), "!=", "none").WithRange(end)
+		response, err := conn.Txn(ctx).If(compare).Then(clientv3.OpPut("compared", "")).Commit()
+		if err == nil && !response.Succeeded {
 			return errors.New("the compare did not read all values")
 		}
 		return err
@@ -284,8 +284,8 @@ func (b *bench) compactOften(ctx context.Context) {
 		if revision > 0 {
 			_, _ = b.conns[0].Compact(ctx, revision)
 		}
-		if now, err := b.conns[0].Get(ctx, "quiet", clientv3.WithSerializable()); err == nil {
-			revision = now.Header.Revision
+		if current, err := b.conns[0].Get(ctx, "quiet", clientv3.WithSerializable()); err == nil {
+			revision = current.Header.Revision
 		}
 		time.Sleep(floodCompactEvery)
 	}

@@ -67,7 +67,7 @@ func runKubernetes(ctx context.Context, b *bench) error {
 	if err := a.create(ctx); err != nil {
 		return err
 	}
-	now, err := b.revisionNow(ctx)
+	revision, err := b.revisionNow(ctx)
 	if err != nil {
 		return err
 	}
@@ -75,25 +75,25 @@ func runKubernetes(ctx context.Context, b *bench) error {
 	streams, err := b.watchAll(ctx, func(conn int) *pb.WatchCreateRequest {
 		prefix := resources[conn/members].prefix
 		return &pb.WatchCreateRequest{Key: []byte(prefix), RangeEnd: []byte(clientv3.GetPrefixRangeEnd(prefix)),
-			StartRevision: now + 1, PrevKv: !b.watchCache, ProgressNotify: b.watchCache}
+			StartRevision: revision + 1, PrevKv: !b.watchCache, ProgressNotify: b.watchCache}
 	})
 	if err != nil {
 		return err
 	}
 	if b.watchCache {
 		for _, s := range streams {
-			a.caches = append(a.caches, cacheOf(s, now))
+			a.caches = append(a.caches, cacheOf(s, revision))
 		}
 	}
-	heard := listen(streams)
-	a.began = heard.began
+	watchResults := listen(streams)
+	a.began = watchResults.began
 	return b.measure("writes", func() *outcome {
 		defer b.meterLeader()()
-		began, stop := time.Now(), b.compactAtIntervals(ctx, compactEvery, now)
+		start, stop := time.Now(), b.compactAtIntervals(ctx, compactEvery, revision)
 		writes := drive(ctx, b.workload(a.update))
-		writes.took = time.Since(began)
+		writes.took = time.Since(start)
 		events := &outcome{}
-		heard.all(ctx, writes.operations*int64(members), events)
+		watchResults.all(ctx, writes.operations*int64(members), events)
 		if err := errors.Join(stop(), events.first); err != nil {
 			writes.failed(err)
 		}
@@ -106,18 +106,18 @@ func runKubernetes(ctx context.Context, b *bench) error {
 
 // create learns the revisions of the objects that exist, and writes the others.
 func (a *apiservers) create(ctx context.Context) error {
-	found, err := a.conns[0].Get(ctx, "/registry/", clientv3.WithPrefix(), clientv3.WithKeysOnly())
+	existing, err := a.conns[0].Get(ctx, "/registry/", clientv3.WithPrefix(), clientv3.WithKeysOnly())
 	if err != nil {
 		return err
 	}
 	revisions := map[string]int64{}
-	for _, pair := range found.Kvs {
+	for _, pair := range existing.Kvs {
 		revisions[string(pair.Key)] = pair.ModRevision
 	}
 	return drive(ctx, workload{clients: a.clients, total: a.keys, request: func(ctx context.Context, worker int, n int64, _ time.Time) error {
-		one := &a.objects[n]
-		one.key = fmt.Sprintf("%snamespace-%02d/object-%06d", a.resources[int(n)%len(a.resources)].prefix, n%50, n)
-		if one.revision = revisions[one.key]; one.revision != 0 {
+		obj := &a.objects[n]
+		obj.key = fmt.Sprintf("%snamespace-%02d/object-%06d", a.resources[int(n)%len(a.resources)].prefix, n%50, n)
+		if obj.revision = revisions[obj.key]; obj.revision != 0 {
 			return nil
 		}
 		return a.write(ctx, a.conns[a.connFor(worker, int(n))], int(n), 0)
@@ -132,69 +132,69 @@ func (a *apiservers) connFor(worker, object int) int {
 
 func (a *apiservers) update(ctx context.Context, worker int, n int64, due time.Time) error {
 	number := int(a.mixed(n) % uint64(len(a.objects)))
-	one := &a.objects[number]
+	obj := &a.objects[number]
 	conn := a.connFor(worker, number)
-	one.Lock()
-	defer one.Unlock()
+	obj.Lock()
+	defer obj.Unlock()
 	if n%readEvery == 0 {
-		if err := a.timedRead(ctx, conn, one); err != nil {
+		if err := a.timedRead(ctx, conn, obj); err != nil {
 			return err
 		}
 	}
 	return a.write(ctx, a.conns[conn], number, due.Sub(a.began))
 }
 
-func (a *apiservers) timedRead(ctx context.Context, conn int, one *object) error {
+func (a *apiservers) timedRead(ctx context.Context, conn int, obj *object) error {
 	read := a.readFromStore
 	if a.watchCache {
 		read = a.readFromCache
 	}
-	began := time.Now()
-	err := read(ctx, conn, one)
-	took := time.Since(began)
+	start := time.Now()
+	err := read(ctx, conn, obj)
+	took := time.Since(start)
 	a.readsLock.Lock()
 	defer a.readsLock.Unlock()
 	a.reads.add(took)
 	return err
 }
 
-func (a *apiservers) readFromStore(ctx context.Context, conn int, one *object) error {
-	read, err := a.conns[conn].Get(ctx, one.key)
+func (a *apiservers) readFromStore(ctx context.Context, conn int, obj *object) error {
+	read, err := a.conns[conn].Get(ctx, obj.key)
 	if err != nil {
 		return err
 	}
-	if len(read.Kvs) != 1 || read.Kvs[0].ModRevision != one.revision {
-		return fmt.Errorf("a read of %s does not show revision %d", one.key, one.revision)
+	if len(read.Kvs) != 1 || read.Kvs[0].ModRevision != obj.revision {
+		return fmt.Errorf("a read of %s does not show revision %d", obj.key, obj.revision)
 	}
 	return nil
 }
 
 // readFromCache gets the store's revision by reading a key that does not exist, and waits for the watch to reach it.
-func (a *apiservers) readFromCache(ctx context.Context, conn int, one *object) error {
+func (a *apiservers) readFromCache(ctx context.Context, conn int, obj *object) error {
 	read, err := a.conns[conn].Get(ctx, "/registry/")
 	if err != nil {
 		return err
 	}
-	if read.Header.Revision < one.revision {
-		return fmt.Errorf("a read shows revision %d after a write at %d", read.Header.Revision, one.revision)
+	if read.Header.Revision < obj.revision {
+		return fmt.Errorf("a read shows revision %d after a write at %d", read.Header.Revision, obj.revision)
 	}
 	return a.caches[conn].await(ctx, read.Header.Revision)
 }
 
 // write replaces an object if nobody else has changed it. The value begins with the time when it was due, for watchers.
 func (a *apiservers) write(ctx context.Context, conn *clientv3.Client, number int, due time.Duration) error {
-	one, size := &a.objects[number], a.resources[number%len(a.resources)].bytes
-	from := int(a.mixed(one.revision+int64(number)) % uint64(len(a.text)-size))
-	value := string(binary.LittleEndian.AppendUint64(nil, uint64(due))) + string(a.text[from+8:from+size])
-	answer, err := conn.Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(one.key), "=", one.revision)).
-		Then(clientv3.OpPut(one.key, value)).Else(clientv3.OpGet(one.key)).Commit()
+	obj, size := &a.objects[number], a.resources[number%len(a.resources)].bytes
+	offset := int(a.mixed(obj.revision+int64(number)) % uint64(len(a.text)-size))
+	value := string(binary.LittleEndian.AppendUint64(nil, uint64(due))) + string(a.text[offset+8:offset+size])
+	response, err := conn.Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(obj.key), "=", obj.revision)).
+		Then(clientv3.OpPut(obj.key, value)).Else(clientv3.OpGet(obj.key)).Commit()
 	if err != nil {
 		return err
 	}
-	if !answer.Succeeded {
-		return fmt.Errorf("%s is not at revision %d", one.key, one.revision)
+	if !response.Succeeded {
+		return fmt.Errorf("%s is not at revision %d", obj.key, obj.revision)
 	}
-	one.revision = answer.Header.Revision
+	obj.revision = response.Header.Revision
 	return nil
 }
 

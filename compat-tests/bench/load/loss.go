@@ -34,35 +34,35 @@ func loseLeader(signal syscall.Signal) func(context.Context, *bench) error {
 		if err != nil {
 			return err
 		}
-		var seen loss
-		var running sync.WaitGroup
+		var stats lossStats
+		var wg sync.WaitGroup
 		for number := range b.clients {
-			running.Go(func() { seen.write(ctx, followers[number%len(followers)], b.key(0)) })
+			wg.Go(func() { stats.write(ctx, followers[number%len(followers)], b.key(0)) })
 		}
 		time.Sleep(beforeLoss)
 		if err := syscall.Kill(b.pids[0], signal); err != nil {
 			return err
 		}
-		for seen.elected.Load() == nil && ctx.Err() == nil {
+		for stats.elected.Load() == nil && ctx.Err() == nil {
 			status, err := followers[0].Status(ctx, b.endpoints[1])
 			if now := time.Now(); err == nil && status.Leader != 0 && status.Leader != before.Leader {
-				seen.elected.Store(&now)
+				stats.elected.Store(&now)
 			}
 			time.Sleep(arrivePause)
 		}
-		running.Wait()
+		wg.Wait()
 		if ctx.Err() != nil {
 			return ctx.Err()
 		}
-		b.report.Values["errors"] = float64(seen.errors)
-		b.report.Values["longest seconds"] = seen.longest.Seconds()
-		b.report.Values["seconds after the election"] = max(0, seen.lastWaited.Sub(*seen.elected.Load()).Seconds())
+		b.report.Values["errors"] = float64(stats.errors)
+		b.report.Values["longest seconds"] = stats.longest.Seconds()
+		b.report.Values["seconds after the election"] = max(0, stats.lastWaited.Sub(*stats.elected.Load()).Seconds())
 		return nil
 	}
 }
 
-// loss is what the clients have seen.
-type loss struct {
+// lossStats is what the clients have seen.
+type lossStats struct {
 	elected atomic.Pointer[time.Time]
 
 	mu      sync.Mutex
@@ -72,19 +72,19 @@ type loss struct {
 	lastWaited time.Time
 }
 
-func (l *loss) write(ctx context.Context, conn *clientv3.Client, key string) {
-	for after := 0; after < 3 && ctx.Err() == nil; {
-		began, isAfter := time.Now(), l.elected.Load() != nil
+func (l *lossStats) write(ctx context.Context, conn *clientv3.Client, key string) {
+	for writesAfter := 0; writesAfter < 3 && ctx.Err() == nil; {
+		start, isAfterElection := time.Now(), l.elected.Load() != nil
 		_, err := conn.Put(ctx, key, "value")
 		l.mu.Lock()
-		l.longest = max(l.longest, time.Since(began))
-		if !isAfter {
+		l.longest = max(l.longest, time.Since(start))
+		if !isAfterElection {
 			l.lastWaited = time.Now()
 		}
 		if err != nil {
 			l.errors++
-		} else if isAfter {
-			after++
+		} else if isAfterElection {
+			writesAfter++
 		}
 		l.mu.Unlock()
 	}

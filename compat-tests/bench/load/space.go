@@ -60,9 +60,9 @@ func runOverwrite(ctx context.Context, b *bench) error {
 // until a write works and until the file has a tenth of its size. What does not happen is not reported.
 func runQuota(ctx context.Context, b *bench) error {
 	values := b.values()
-	writing, stop := context.WithCancel(ctx)
+	writeCtx, stop := context.WithCancel(ctx)
 	defer stop()
-	fill := workload{clients: b.clients, total: b.keys, stop: writing.Done()}
+	fill := workload{clients: b.clients, total: b.keys, stop: writeCtx.Done()}
 	fill.request = func(ctx context.Context, worker int, n int64, _ time.Time) error {
 		_, err := b.conn(worker).Put(ctx, b.key(n), string(values.next(worker, b.valueSize)))
 		if err != nil {
@@ -75,34 +75,34 @@ func runQuota(ctx context.Context, b *bench) error {
 	}
 	// Both servers write their files a little later.
 	time.Sleep(time.Second)
-	full, err := b.fileBytes(ctx)
+	fullBytes, err := b.fileBytes(ctx)
 	if err != nil {
 		return err
 	}
-	b.report.Values["file, bytes"] = full
+	b.report.Values["file, bytes"] = fullBytes
 	deleted, err := b.conns[0].Delete(ctx, b.prefix, clientv3.WithPrefix())
 	if err != nil {
 		return err
 	}
-	began := time.Now()
+	start := time.Now()
 	if _, err := b.conns[0].Compact(ctx, deleted.Header.Revision); err != nil {
 		return err
 	}
-	happened := map[string]func() bool{
+	conditions := map[string]func() bool{
 		"seconds until a write works": func() bool {
 			_, err := b.conns[0].Put(ctx, b.prefix, "")
 			return err == nil
 		},
 		"seconds until the file is small": func() bool {
 			size, err := b.fileBytes(ctx)
-			return err == nil && size < full/10
+			return err == nil && size < fullBytes/10
 		},
 	}
-	for len(happened) > 0 && time.Since(began).Seconds() < b.seconds {
-		for what, has := range happened {
-			if has() {
-				b.report.Values[what] = time.Since(began).Seconds()
-				delete(happened, what)
+	for len(conditions) > 0 && time.Since(start).Seconds() < b.seconds {
+		for name, isMet := range conditions {
+			if isMet() {
+				b.report.Values[name] = time.Since(start).Seconds()
+				delete(conditions, name)
 			}
 		}
 		time.Sleep(100 * time.Millisecond)
@@ -135,12 +135,12 @@ func runShrink(ctx context.Context, b *bench) error {
 // waitForMetric waits until the server's metrics have this line.
 func (b *bench) waitForMetric(ctx context.Context, line string) error {
 	for ctx.Err() == nil {
-		answer, err := http.Get("http://" + b.endpoint + "/metrics")
+		response, err := http.Get("http://" + b.endpoint + "/metrics")
 		if err != nil {
 			return err
 		}
-		text, err := io.ReadAll(answer.Body)
-		if err := errors.Join(err, answer.Body.Close()); err != nil {
+		text, err := io.ReadAll(response.Body)
+		if err := errors.Join(err, response.Body.Close()); err != nil {
 			return err
 		}
 		if strings.Contains(string(text), "\n"+line+"\n") {
@@ -170,12 +170,12 @@ func runJoined(ctx context.Context, b *bench) error {
 		return err
 	}
 	defer func() { _ = writer.Close() }()
-	writing, stop := context.WithCancel(ctx)
+	writeCtx, stop := context.WithCancel(ctx)
 	defer stop()
 	go func() {
-		for writing.Err() == nil {
+		for writeCtx.Err() == nil {
 			// If the writes fail, the member does not arrive.
-			_, _ = writer.Put(writing, "/joined", "")
+			_, _ = writer.Put(writeCtx, "/joined", "")
 			time.Sleep(100 * time.Millisecond)
 		}
 	}()

@@ -35,8 +35,8 @@ func readThreadTimes(pid int) threadTimes {
 // since returns the seconds that the threads of each name have used after an earlier reading.
 func (t threadTimes) since(before threadTimes) map[string]float64 {
 	used := map[string]float64{}
-	for task, now := range t {
-		used[now.name] += now.seconds - before[task].seconds
+	for task, current := range t {
+		used[current.name] += current.seconds - before[task].seconds
 	}
 	return used
 }

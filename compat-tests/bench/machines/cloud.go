@@ -25,15 +25,15 @@ func cloud(r *run) (err error) {
 	}
 	defer func() { err = errors.Join(err, m.remove(), limits.remove()) }()
 	fill := func() error { return errors.Join(m.fill(w, w.pods), m.fill(w, w.pods/2)) }
-	if err := steps(m.start, m.timed("fill", fill), r.wait(r.period/4), m.recordFileSize, m.reboot); err != nil {
+	if err := runSteps(m.start, m.timed("fill", fill), r.wait(r.period/4), m.recordFileSize, m.reboot); err != nil {
 		return err
 	}
 	m.throttle = limits
 	firstList := m.underLoad(w, "first list", func() error {
 		return m.withMappedCache(func() error { return m.list(w) })
 	})
-	return steps(
-		m.timed("cold start and first list", func() error { return steps(m.timed("cold start", m.start), firstList) }),
+	return runSteps(
+		m.timed("cold start and first list", func() error { return runSteps(m.timed("cold start", m.start), firstList) }),
 		m.underLoad(w, "before a compaction", r.wait(r.period/4)),
 		m.underLoad(w, "compaction", m.compact),
 		m.underLoad(w, "after the compaction", r.wait(r.period)),
@@ -48,7 +48,7 @@ func cloud(r *run) (err error) {
 func slowSyncs(m *member, w workload) error {
 	m.kill()
 	m.throttle, m.syncs = nil, disks.New()
-	if err := steps(m.start, func() error { return m.list(w) }); err != nil {
+	if err := runSteps(m.start, func() error { return m.list(w) }); err != nil {
 		return err
 	}
 	for _, delay := range []time.Duration{10 * time.Millisecond, 100 * time.Millisecond} {

@@ -33,7 +33,7 @@ func oneMember(r *run) (err error) {
 	}
 	defer func() { err = errors.Join(err, m.remove()) }()
 	m.env = memoryLimit
-	return steps(
+	return runSteps(
 		m.start,
 		m.timed("fill", func() error { return errors.Join(m.fill(w, w.pods), m.fill(w, w.pods)) }),
 		m.recordFileSize,
@@ -71,10 +71,10 @@ func threeMembers(r *run) (err error) {
 				return err
 			}
 		}
-		return steps(cluster[0].connect, cluster[1].connect, cluster[2].connect)
+		return runSteps(cluster[0].connect, cluster[1].connect, cluster[2].connect)
 	}
 	catchUp := func() error {
-		return steps(r.retried(cluster[0].putSmall), r.retried(cluster[1].putSmall), r.retried(cluster[2].putSmall))
+		return runSteps(r.withRetries(cluster[0].putSmall), r.withRetries(cluster[1].putSmall), r.withRetries(cluster[2].putSmall))
 	}
 	kill := func() error {
 		for _, m := range cluster {
@@ -83,7 +83,7 @@ func threeMembers(r *run) (err error) {
 		return nil
 	}
 	fill := cluster[0].timed("fill of three members", func() error { return cluster[0].fill(w, w.pods) })
-	if err := steps(start, fill, catchUp, syncAll, kill, start, catchUp); err != nil {
+	if err := runSteps(start, fill, catchUp, syncAll, kill, start, catchUp); err != nil {
 		return err
 	}
 	for index, m := range cluster {
@@ -94,7 +94,7 @@ func threeMembers(r *run) (err error) {
 		if id := status.Header.MemberId; id != status.Leader {
 			others := slices.Concat(cluster[:index], cluster[index+1:])
 			replacement := others[0].underLoad(w, "replacement of a follower", func() error { return replace(m, id, spare, others) })
-			return steps(replacement, func() error { return spare.list(w) })
+			return runSteps(replacement, func() error { return spare.list(w) })
 		}
 	}
 	return errors.New("the cluster has no follower")
@@ -104,33 +104,34 @@ func threeMembers(r *run) (err error) {
 func replace(old *member, id uint64, spare *member, others []*member) error {
 	cluster, ctx := pb.NewClusterClient(others[0].bulk), old.ctx
 	var added *pb.MemberAddResponse
-	return steps(
+	return runSteps(
 		func() error { old.kill(); return nil },
-		old.retried(func() error {
+		old.withRetries(func() error {
 			_, err := cluster.MemberRemove(ctx, &pb.MemberRemoveRequest{ID: id})
 			return err
 		}),
-		old.retried(func() (err error) {
+		old.withRetries(func() (err error) {
 			added, err = cluster.MemberAdd(ctx, &pb.MemberAddRequest{PeerURLs: []string{spare.peer}, IsLearner: true})
 			return err
 		}),
 		// The new member may ask either of the others, so both must have applied the change.
-		old.retried(others[1].putSmall),
+		old.withRetries(others[1].putSmall),
 		func() error { return spare.launch("existing", append(others, spare)...) },
 		spare.connect,
-		old.retried(func() error {
+		old.withRetries(func() error {
 			_, err := cluster.MemberPromote(ctx, &pb.MemberPromoteRequest{ID: added.Member.ID})
 			return err
 		}),
-		old.retried(spare.putSmall),
+		old.withRetries(spare.putSmall),
 	)
 }
 
-// retried is for a change that the cluster refuses until its members have been connected for a while, or have caught up.
-func (r *run) retried(call func() error) func() error {
+// withRetries is for a change that the cluster refuses until its members have been connected for a while, or have
+// caught up.
+func (r *run) withRetries(call func() error) func() error {
 	return func() error {
-		for began := time.Now(); ; {
-			if err := call(); err == nil || time.Since(began) > 5*time.Minute || r.wait(200*time.Millisecond)() != nil {
+		for start := time.Now(); ; {
+			if err := call(); err == nil || time.Since(start) > 5*time.Minute || r.wait(200*time.Millisecond)() != nil {
 				return err
 			}
 		}

@@ -65,7 +65,7 @@ func main() {
 	}
 }
 
-func compare(arguments []string) error {
+func compare(args []string) error {
 	flags := flag.NewFlagSet("machines", flag.ExitOnError)
 	programs := map[string]*string{
 		"etched": flags.String("etched", "", "the program; without it, this server is left out"),
@@ -78,18 +78,18 @@ func compare(arguments []string) error {
 	skip := flags.String("skip", "^$", "a regular expression for the phases to leave out")
 	mapsCache := flags.Bool("map-cache", false, "map the cached pages of etched's file during the first list of cloud")
 	snapshotTime := flags.Duration("snapshot-time", time.Hour, "end the download of the snapshot after this time")
-	if len(arguments) == 0 || benchmarks[arguments[0]].measure == nil {
+	if len(args) == 0 || benchmarks[args[0]].measure == nil {
 		return errors.New("usage: machines cloud|largest [flags]")
 	}
-	chosen := benchmarks[arguments[0]]
-	if err := flags.Parse(arguments[1:]); err != nil || flags.NArg() > 0 || !(*scale > 0 && *rate > 0) || *seconds == 0 {
+	selected := benchmarks[args[0]]
+	if err := flags.Parse(args[1:]); err != nil || flags.NArg() > 0 || !(*scale > 0 && *rate > 0) || *seconds == 0 {
 		return errors.New("only flags may follow the benchmark's name, and --scale, --rate and --seconds must be above 0")
 	}
 	skipped, err := regexp.Compile(*skip)
 	if err != nil {
 		return fmt.Errorf("--skip: %w", err)
 	}
-	available, err := requireSpace(*parent, *scale*chosen.diskBytes+logBytes)
+	available, err := requireSpace(*parent, *scale*selected.diskBytes+logBytes)
 	if err != nil {
 		return err
 	}
@@ -105,9 +105,9 @@ func compare(arguments []string) error {
 		if err := os.Mkdir(directory, 0o700); err != nil {
 			return err
 		}
-		failure := chosen.measure(&run{ctx, server, *programs[server], directory, *scale, *rate, time.Duration(*seconds) * time.Second, available, results, skipped, *mapsCache, *snapshotTime})
-		if failure = errors.Join(failure, os.RemoveAll(directory)); failure != nil {
-			err = errors.Join(err, fmt.Errorf("%s: %w", server, failure))
+		runErr := selected.measure(&run{ctx, server, *programs[server], directory, *scale, *rate, time.Duration(*seconds) * time.Second, available, results, skipped, *mapsCache, *snapshotTime})
+		if runErr = errors.Join(runErr, os.RemoveAll(directory)); runErr != nil {
+			err = errors.Join(err, fmt.Errorf("%s: %w", server, runErr))
 		}
 	}
 	return err
@@ -127,12 +127,12 @@ func requireSpace(directory string, needed float64) (float64, error) {
 }
 
 // optional returns a step that runs the given ones, unless --skip matches the name.
-func (r *run) optional(name string, all ...func() error) func() error {
+func (r *run) optional(name string, actions ...func() error) func() error {
 	return func() error {
 		if r.skipped.MatchString(name) {
 			return nil
 		}
-		return steps(all...)
+		return runSteps(actions...)
 	}
 }
 

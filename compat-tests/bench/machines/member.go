@@ -54,14 +54,14 @@ func (m *member) launch(state string, cluster ...*member) (err error) {
 	for _, other := range cluster {
 		initial = append(initial, other.name+"="+other.peer)
 	}
-	words := []string{m.program, "--name=" + m.name, "--data-dir=" + m.dataDirectory(), "--quota-backend-bytes=1000000000000",
+	args := []string{m.program, "--name=" + m.name, "--data-dir=" + m.dataDirectory(), "--quota-backend-bytes=1000000000000",
 		"--listen-client-urls=http://" + m.client, "--advertise-client-urls=http://" + m.client,
 		"--listen-peer-urls=" + m.peer, "--initial-advertise-peer-urls=" + m.peer,
 		"--initial-cluster=" + strings.Join(initial, ","), "--initial-cluster-state=" + state, fmt.Sprint("--unsafe-no-fsync=", m.isFilling)}
 	if m.throttle != nil {
-		words = slices.Concat(m.throttle.wrapper(), words)
+		args = slices.Concat(m.throttle.wrapper(), args)
 	}
-	command, start := exec.Command(words[0], words[1:]...), (*exec.Cmd).Start
+	command, start := exec.Command(args[0], args[1:]...), (*exec.Cmd).Start
 	command.Env, m.log = append(os.Environ(), m.env...), &process.Log{}
 	if m.syncs != nil {
 		start = m.syncs.Start
@@ -93,7 +93,7 @@ func (m *member) connect() (err error) {
 
 // start runs a single member, and waits for its first write.
 func (m *member) start() error {
-	return steps(func() error { return m.launch("new", m) }, m.connect, m.putSmall)
+	return runSteps(func() error { return m.launch("new", m) }, m.connect, m.putSmall)
 }
 
 func (m *member) kill() {
@@ -155,9 +155,9 @@ func syncAll() error {
 	return nil
 }
 
-// steps runs the functions in order, up to the first error.
-func steps(all ...func() error) error {
-	for _, step := range all {
+// runSteps runs the functions in order, up to the first error.
+func runSteps(actions ...func() error) error {
+	for _, step := range actions {
 		if err := step(); err != nil {
 			return err
 		}

@@ -11,20 +11,20 @@ import (
 	"google.golang.org/grpc/mem"
 )
 
-// outline counts how often a message has each of its first fields.
-type outline [8]int
+// fieldCounts counts how often a message has each of its first fields.
+type fieldCounts [8]int
 
 // Fields of RangeResponse.
 const kvsField, moreField = 2, 3
 
-var withOutlines = grpc.ForceCodecV2(outlineCodec{encoding.GetCodecV2(proto.Name)})
+var withFieldCounts = grpc.ForceCodecV2(fieldCountCodec{encoding.GetCodecV2(proto.Name)})
 
-type outlineCodec struct{ encoding.CodecV2 }
+type fieldCountCodec struct{ encoding.CodecV2 }
 
 // Unmarshal accepts messages that have only varints and fields with a length.
-func (outlineCodec) Unmarshal(data mem.BufferSlice, into any) error {
-	const withLength = 2
-	reader, counts := data.Reader(), into.(*outline)
+func (fieldCountCodec) Unmarshal(data mem.BufferSlice, target any) error {
+	const lengthDelimited = 2
+	reader, counts := data.Reader(), target.(*fieldCounts)
 	defer reader.Close()
 	for reader.Remaining() > 0 {
 		tag, err := binary.ReadUvarint(reader)
@@ -32,7 +32,7 @@ func (outlineCodec) Unmarshal(data mem.BufferSlice, into any) error {
 			return err
 		}
 		value, err := binary.ReadUvarint(reader)
-		if err == nil && tag&7 == withLength {
+		if err == nil && tag&7 == lengthDelimited {
 			_, err = reader.Discard(int(value))
 		}
 		if err != nil {

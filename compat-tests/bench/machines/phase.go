@@ -25,11 +25,11 @@ func atRate(perSecond float64, call func() error) (stop func() outcomes) {
 		stopped atomic.Pointer[time.Time]
 		calls   sync.WaitGroup
 		mutex   sync.Mutex
-		all     outcomes
+		results outcomes
 	)
-	permits, began := make(chan struct{}, inFlightMax), time.Now()
+	permits, start := make(chan struct{}, inFlightMax), time.Now()
 	calls.Go(func() {
-		for due := began; stopped.Load() == nil || !due.After(*stopped.Load()); due = due.Add(time.Duration(float64(time.Second) / perSecond)) {
+		for due := start; stopped.Load() == nil || !due.After(*stopped.Load()); due = due.Add(time.Duration(float64(time.Second) / perSecond)) {
 			time.Sleep(time.Until(due))
 			permits <- struct{}{}
 			calls.Go(func() {
@@ -37,9 +37,9 @@ func atRate(perSecond float64, call func() error) (stop func() outcomes) {
 				<-permits
 				mutex.Lock()
 				defer mutex.Unlock()
-				all.latencies = append(all.latencies, time.Since(due))
+				results.latencies = append(results.latencies, time.Since(due))
 				if err != nil {
-					all.failures = append(all.failures, err)
+					results.failures = append(results.failures, err)
 				}
 			})
 		}
@@ -48,7 +48,7 @@ func atRate(perSecond float64, call func() error) (stop func() outcomes) {
 		now := time.Now()
 		stopped.Store(&now)
 		calls.Wait()
-		return all
+		return results
 	}
 }
 
@@ -59,15 +59,15 @@ func (m *member) timed(name string, work func() error) func() error {
 		if m.throttle != nil {
 			before = m.throttle.traffic()
 		}
-		began := time.Now()
+		start := time.Now()
 		if err := work(); err != nil {
 			return fmt.Errorf("%s: %w", name, err)
 		}
-		m.record(name+", s", time.Since(began).Seconds())
+		m.record(name+", s", time.Since(start).Seconds())
 		if m.throttle != nil {
 			after, units := m.throttle.traffic(), [4]float64{1, 1, 1e6, 1e6}
-			for index, figure := range []string{"reads", "writes", "MB read", "MB written"} {
-				m.record(name+": "+figure, (after[index]-before[index])/units[index])
+			for index, metric := range []string{"reads", "writes", "MB read", "MB written"} {
+				m.record(name+": "+metric, (after[index]-before[index])/units[index])
 			}
 		}
 		return nil
@@ -97,8 +97,8 @@ func (m *member) underLoad(w workload, name string, work func() error) func() er
 		m.record(name+": server CPU, s", m.cpuSeconds()-cpuBefore)
 		m.record(name+": memory, MiB", float64(peak.Load()>>20))
 		failures := slices.Concat(small.failures, updates.failures)
-		if ended := stopWatch(); ended != nil {
-			failures = append(failures, ended)
+		if watchErr := stopWatch(); watchErr != nil {
+			failures = append(failures, watchErr)
 		}
 		m.record(name+": failed calls", float64(len(failures)))
 		if len(failures) > 0 && m.server == "etched" {
@@ -116,12 +116,12 @@ func (m *member) throughput(w workload, name string) func() error {
 			return err
 		}
 		var count atomic.Int64
-		began := time.Now()
+		start := time.Now()
 		// The limit of the count bounds the space on the disk.
 		err = concurrently(200, func() (bool, error) {
-			return count.Add(1) < int64(w.pods/3) && time.Since(began) < m.period/6, m.update(w)
+			return count.Add(1) < int64(w.pods/3) && time.Since(start) < m.period/6, m.update(w)
 		})
-		m.record(name+", 1/s", float64(count.Load())/time.Since(began).Seconds())
+		m.record(name+", 1/s", float64(count.Load())/time.Since(start).Seconds())
 		return errors.Join(err, stopWatch())
 	}
 }

@@ -37,14 +37,16 @@ func (w workload) withBytes(bytes float64) workload {
 
 func (w workload) meanBytes() int { return (w.bytesMin + w.bytesMax) / 2 }
 
-// noise is the source of all values. No server compresses across values.
-var noise = sync.OnceValue(func() []byte {
+// randomBytes is the source of all values. No server compresses across values.
+var randomBytes = sync.OnceValue(func() []byte {
 	bytes := make([]byte, 64<<20)
 	_, _ = rand.Read(bytes)
 	return bytes
 })
 
-func randomValue(bytes int) []byte { return noise()[mathrand.N(len(noise())-bytes):][:bytes] }
+func randomValue(bytes int) []byte {
+	return randomBytes()[mathrand.N(len(randomBytes())-bytes):][:bytes]
+}
 
 func podKey(pod int) []byte { return fmt.Appendf(nil, "%s%08d", podPrefix, pod) }
 
@@ -83,7 +85,7 @@ func (m *member) fill(w workload, count int) error {
 			txn.Success = append(txn.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: w.put(pod)}})
 		}
 		// A server that is filled at full speed may time out.
-		return end < count, m.retried(func() error {
+		return end < count, m.withRetries(func() error {
 			_, err := pb.NewKVClient(m.objects).Txn(m.ctx, txn)
 			return err
 		})()
@@ -119,12 +121,12 @@ func (m *member) watch() (stop func() error, err error) {
 		cancel()
 		return nil, err
 	}
-	ended := make(chan error, 1)
-	go func() { ended <- concurrently(1, func() (bool, error) { return true, receive() }) }()
+	done := make(chan error, 1)
+	go func() { done <- concurrently(1, func() (bool, error) { return true, receive() }) }()
 	return func() error {
 		defer cancel()
-		if len(ended) > 0 {
-			return <-ended
+		if len(done) > 0 {
+			return <-done
 		}
 		return nil
 	}, nil
@@ -138,8 +140,8 @@ func (m *member) list(w workload) error {
 	}
 	request, count := &pb.RangeRequest{Key: []byte(podPrefix), RangeEnd: []byte(podsEnd), Limit: w.pageKeys, Revision: status.Header.Revision}, 0
 	for {
-		var page outline
-		err := m.bulk.Invoke(m.ctx, "/etcdserverpb.KV/Range", request, &page, withOutlines)
+		var page fieldCounts
+		err := m.bulk.Invoke(m.ctx, "/etcdserverpb.KV/Range", request, &page, withFieldCounts)
 		if err != nil {
 			return err
 		}
@@ -166,9 +168,9 @@ func (m *member) compact() error {
 func (m *member) snapshot() error {
 	ctx, cancel := context.WithCancel(m.ctx)
 	defer cancel()
-	stream, err := pb.NewMaintenanceClient(m.bulk).Snapshot(ctx, &pb.SnapshotRequest{}, withOutlines)
-	for began := time.Now(); err == nil && time.Since(began) < m.snapshotTime; {
-		err = stream.RecvMsg(&outline{})
+	stream, err := pb.NewMaintenanceClient(m.bulk).Snapshot(ctx, &pb.SnapshotRequest{}, withFieldCounts)
+	for start := time.Now(); err == nil && time.Since(start) < m.snapshotTime; {
+		err = stream.RecvMsg(&fieldCounts{})
 	}
 	if errors.Is(err, io.EOF) {
 		return nil

@@ -20,7 +20,7 @@ type table struct{ rows []row }
 // record also prints the figure at once, because a run can take an hour.
 func (r *run) record(name string, value float64) {
 	fmt.Fprintf(os.Stderr, "%-6s %s: %s\n", r.server, name, format(value))
-	index := slices.IndexFunc(r.table.rows, func(known row) bool { return known.name == name })
+	index := slices.IndexFunc(r.table.rows, func(existing row) bool { return existing.name == name })
 	if index < 0 {
 		index, r.table.rows = len(r.table.rows), append(r.table.rows, row{name, map[string]float64{}})
 	}

@@ -80,8 +80,8 @@ func (t *throttle) traffic() (counts [4]float64) {
 	for index, source := range sources {
 		// A device has no line before its first operation.
 		text, _ := os.ReadFile(filepath.Join(t.directory, source[0]))
-		if found := regexp.MustCompile(`(?m)^` + t.device + ` .*` + source[1] + `(\d+)`).FindSubmatch(text); found != nil {
-			counts[index], _ = strconv.ParseFloat(string(found[1]), 64)
+		if match := regexp.MustCompile(`(?m)^` + t.device + ` .*` + source[1] + `(\d+)`).FindSubmatch(text); match != nil {
+			counts[index], _ = strconv.ParseFloat(string(match[1]), 64)
 		}
 	}
 	return counts

@@ -15,8 +15,8 @@ import (
 
 const (
 	deadline = time.Minute
-	// pollEvery is the default of Gomega's Eventually, which most envtest suites use.
-	pollEvery = 10 * time.Millisecond
+	// pollInterval is the default of Gomega's Eventually, which most envtest suites use.
+	pollInterval = 10 * time.Millisecond
 )
 
 // createSite creates a Site in a new namespace, and waits for the controller.
@@ -47,7 +47,7 @@ func awaitReconciled(t *testing.T, site *unstructured.Unstructured) {
 		err := api.Get(t.Context(), client.ObjectKeyFromObject(site), site)
 		observed, _, _ := unstructured.NestedInt64(site.Object, "status", "observedGeneration")
 		return err == nil && observed == site.GetGeneration()
-	}, deadline, pollEvery)
+	}, deadline, pollInterval)
 }
 
 // awaitPages waits until the Site has exactly this many pages, all with this title.
@@ -64,7 +64,7 @@ func awaitPages(t *testing.T, site client.Object, count int, title string) []cor
 			}
 		}
 		return len(pages.Items) == count
-	}, deadline, pollEvery)
+	}, deadline, pollInterval)
 	return pages.Items
 }
 

@@ -55,9 +55,9 @@ func runWithController(m *testing.M, config *rest.Config) (err error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	stopped := make(chan error, 1)
 	go func() { stopped <- controllers.Start(ctx) }()
-	began := time.Now()
+	start := time.Now()
 	m.Run() // the test binary exits with its result
-	fmt.Println("tests:", time.Since(began))
+	fmt.Println("tests:", time.Since(start))
 	cancel()
 	return <-stopped
 }

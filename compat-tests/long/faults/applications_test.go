@@ -48,8 +48,8 @@ import (
 const (
 	observedElection = "election/pulse"
 	observedKey      = observedElection + "/leader"
-	// comebackDeadline is the time that a library gets after the recovery. Some pause for 30 s between two connections.
-	comebackDeadline = 40 * time.Second
+	// recoveryDeadline is the time that a library gets after the recovery. Some pause for 30 s between two connections.
+	recoveryDeadline = 40 * time.Second
 )
 
 var allHoldings = []string{"calls", "watch", "lease", "lock", "waiter", "leader", "candidate", "observer"}
@@ -59,13 +59,13 @@ type library struct {
 	// language is the name of its program. The client of the JSON gateway is part of this test.
 	language, title string
 	hasOneEndpoint  bool
-	lacks           []string
+	unsupported     []string
 }
 
 var libraries = []library{
-	{language: "python", title: "Python etcd3", hasOneEndpoint: true, lacks: []string{"leader", "candidate", "observer"}},
+	{language: "python", title: "Python etcd3", hasOneEndpoint: true, unsupported: []string{"leader", "candidate", "observer"}},
 	{language: "java", title: "jetcd"},
-	{language: "node", title: "Node.js etcd3", lacks: []string{"waiter"}},
+	{language: "node", title: "Node.js etcd3", unsupported: []string{"waiter"}},
 	{language: "rust", title: "Rust etcd-client"},
 	{language: "json", title: "JSON gateway", hasOneEndpoint: true},
 }
@@ -80,9 +80,9 @@ type builtProgram struct {
 func builtPrograms(t *testing.T, languages ...string) []builtProgram {
 	text, err := os.ReadFile(os.Getenv("APPLICATIONS"))
 	require.NoError(t, err)
-	var all []builtProgram
-	require.NoError(t, json.Unmarshal(text, &all))
-	return slices.DeleteFunc(all, func(p builtProgram) bool {
+	var programs []builtProgram
+	require.NoError(t, json.Unmarshal(text, &programs))
+	return slices.DeleteFunc(programs, func(p builtProgram) bool {
 		if !slices.Contains(languages, p.Name) {
 			return true
 		}
@@ -118,8 +118,8 @@ func startProgram(t *testing.T, built builtProgram) (*program, func()) {
 		close(p.started)
 		for lines.Scan() {
 			fields := strings.SplitN(lines.Text(), "\t", 4)
-			if one, has := p.applications.Load(fields[0]); has && len(fields) == 4 {
-				one.(*application).report(fields[1], fields[2], fields[3])
+			if app, ok := p.applications.Load(fields[0]); ok && len(fields) == 4 {
+				app.(*application).report(fields[1], fields[2], fields[3])
 			}
 		}
 	}()
@@ -141,20 +141,20 @@ type application struct {
 	endpoints []string
 
 	mu sync.Mutex
-	// seen has the reports of each holding.
-	seen map[string]history
+	// reports has the reports of each holding.
+	reports map[string]history
 }
 
 func (a *application) report(holding, kind, detail string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.seen[holding] = append(a.seen[holding], report{time.Now(), kind, detail})
+	a.reports[holding] = append(a.reports[holding], report{time.Now(), kind, detail})
 }
 
 func (a *application) history(holding string) history {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return a.seen[holding]
+	return a.reports[holding]
 }
 
 // key returns the name of a lock or an election, or the key of a lease. It is empty for other holdings.
@@ -182,18 +182,18 @@ func (a *application) hasKey(holding string, keys []string) bool {
 	})
 }
 
-// tenants are the applications of one cluster.
-type tenants struct {
-	c   *cluster
-	all []*application
+// applicationSet has the applications of one cluster.
+type applicationSet struct {
+	c            *cluster
+	applications []*application
 	// established has the holdings that worked before the fault.
-	established map[spot]bool
+	established map[fateKey]bool
 }
 
 // startApplications returns when all holdings work. Their streams begin at the target, or luck would decide whether they
 // meet the fault. For jetcd, which offers no way to choose, the other members refuse new connections until then.
-func startApplications(c *cluster, programs map[string]*program) *tenants {
-	ts := &tenants{c: c, established: map[spot]bool{}}
+func startApplications(c *cluster, programs map[string]*program) *applicationSet {
+	ts := &applicationSet{c: c, established: map[fateKey]bool{}}
 	for language, p := range programs {
 		select {
 		case <-p.started:
@@ -212,7 +212,7 @@ func startApplications(c *cluster, programs map[string]*program) *tenants {
 	}
 	ts.establish(programs, func(l library) bool { return l.language != "java" })
 	// Node's switch applies to the applications of all clusters.
-	c.together.wait()
+	c.lockstep.wait()
 	for _, p := range programs {
 		p.send(c.t, "spread")
 	}
@@ -223,7 +223,7 @@ func startApplications(c *cluster, programs map[string]*program) *tenants {
 }
 
 // establish starts the applications of some libraries, and waits until their holdings work or have ended.
-func (ts *tenants) establish(programs map[string]*program, isChosen func(library) bool) {
+func (ts *applicationSet) establish(programs map[string]*program, isChosen func(library) bool) {
 	for _, l := range libraries {
 		if p := programs[l.language]; isChosen(l) && (p != nil || l.language == "json") {
 			ts.start(l, p, ts.c.clientEndpoints()[:1])
@@ -233,34 +233,34 @@ func (ts *tenants) establish(programs map[string]*program, isChosen func(library
 		}
 	}
 	ts.await(stepDeadline, func(a *application, holding string, keys []string) bool {
-		seen := a.history(holding)
-		works := seen.has("ok") || seen.has("waiting") || waits(holding) && a.hasKey(holding, keys)
-		ts.established[ts.spot(a, holding)] = works
-		return works || seen.has("end")
+		reports := a.history(holding)
+		works := reports.has("ok") || reports.has("waiting") || isWaiter(holding) && a.hasKey(holding, keys)
+		ts.established[ts.fateKey(a, holding)] = works
+		return works || reports.has("end")
 	})
 }
 
-func (ts *tenants) witness() *clientv3.Client { return ts.c.others[1].admin }
+func (ts *applicationSet) witness() *clientv3.Client { return ts.c.others[1].admin }
 
 // startPulse proclaims the time twice a second.
-func (ts *tenants) startPulse() {
+func (ts *applicationSet) startPulse() {
 	pulse := func(ctx context.Context) error {
 		_, err := ts.witness().Put(ctx, observedKey, fmt.Sprint(time.Now().UnixMilli()))
 		return err
 	}
 	ts.c.must("the first pulse", pulse)
-	var pulsing sync.WaitGroup
-	ts.c.t.Cleanup(pulsing.Wait)
-	pulsing.Go(func() {
+	var wg sync.WaitGroup
+	ts.c.t.Cleanup(wg.Wait)
+	wg.Go(func() {
 		for ctx := ts.c.t.Context(); pause(ctx, time.Second/pulsesPerSecond); {
 			_ = retry(ctx, pulse)
 		}
 	})
 }
 
-func (ts *tenants) start(l library, p *program, endpoints []string) {
+func (ts *applicationSet) start(l library, p *program, endpoints []string) {
 	c, caFile := ts.c, ""
-	a := &application{library: l, seen: map[string]history{}}
+	a := &application{library: l, reports: map[string]history{}}
 	a.name = fmt.Sprintf("host%d-%s-%d", c.target.number, l.language, len(endpoints))
 	for _, endpoint := range endpoints {
 		url := "http://" + endpoint
@@ -269,7 +269,7 @@ func (ts *tenants) start(l library, p *program, endpoints []string) {
 		}
 		a.endpoints = append(a.endpoints, url)
 	}
-	ts.all = append(ts.all, a)
+	ts.applications = append(ts.applications, a)
 	ts.changeRivals(a, func(key string) clientv3.Op { return clientv3.OpPut(key, "") })
 	if p == nil {
 		startGatewayApplication(c, a)
@@ -279,7 +279,7 @@ func (ts *tenants) start(l library, p *program, endpoints []string) {
 	p.send(c.t, "start", a.name, strings.Join(a.endpoints, ","), c.user.name, c.user.password, caFile)
 }
 
-func (ts *tenants) changeRivals(a *application, change func(key string) clientv3.Op) {
+func (ts *applicationSet) changeRivals(a *application, change func(key string) clientv3.Op) {
 	var operations []clientv3.Op
 	for _, key := range a.rivalKeys() {
 		operations = append(operations, change(key))
@@ -291,27 +291,27 @@ func (ts *tenants) changeRivals(a *application, change func(key string) clientv3
 }
 
 // keys returns those of all locks, elections and leases.
-func (ts *tenants) keys() (all []string) {
+func (ts *applicationSet) keys() (keys []string) {
 	ts.c.must("the keys are listed", func(ctx context.Context) error {
-		all = nil
+		keys = nil
 		for _, prefix := range []string{lockPrefix, "election/", "leased/"} {
 			response, err := ts.witness().Get(ctx, prefix, clientv3.WithPrefix(), clientv3.WithKeysOnly())
 			if err != nil {
 				return err
 			}
 			for _, kv := range response.Kvs {
-				all = append(all, string(kv.Key))
+				keys = append(keys, string(kv.Key))
 			}
 		}
 		return nil
 	})
-	return all
+	return keys
 }
 
-func (ts *tenants) each(do func(a *application, holding string)) {
-	for _, a := range ts.all {
+func (ts *applicationSet) each(do func(a *application, holding string)) {
+	for _, a := range ts.applications {
 		for _, holding := range allHoldings {
-			if !slices.Contains(a.library.lacks, holding) {
+			if !slices.Contains(a.library.unsupported, holding) {
 				do(a, holding)
 			}
 		}
@@ -319,25 +319,25 @@ func (ts *tenants) each(do func(a *application, holding string)) {
 }
 
 // await returns when the condition is true for all holdings, or the time is up.
-func (ts *tenants) await(limit time.Duration, condition func(a *application, holding string, keys []string) bool) {
-	for began := time.Now(); ; time.Sleep(500 * time.Millisecond) {
+func (ts *applicationSet) await(limit time.Duration, condition func(a *application, holding string, keys []string) bool) {
+	for start := time.Now(); ; time.Sleep(500 * time.Millisecond) {
 		keys, isDone := ts.keys(), true
 		ts.each(func(a *application, holding string) { isDone = condition(a, holding, keys) && isDone })
-		if isDone || time.Since(began) > limit {
+		if isDone || time.Since(start) > limit {
 			return
 		}
 	}
 }
 
-func (ts *tenants) spot(a *application, holding string) spot {
-	return spot{a.library.title, len(a.endpoints) > 1, ts.c.row.hasPassword, holding}
+func (ts *applicationSet) fateKey(a *application, holding string) fateKey {
+	return fateKey{a.library.title, len(a.endpoints) > 1, ts.c.row.hasPassword, holding}
 }
 
 // finish is called when all members serve again. It lets the waiters and candidates win, and returns what became of each
 // holding.
-func (ts *tenants) finish() fates {
-	c, all := ts.c, fates{}
-	r := recovery{faultBegan: c.faultBegan, at: time.Now()}
+func (ts *applicationSet) finish() fates {
+	c, results := ts.c, fates{}
+	r := recovery{faultStart: c.faultStart, at: time.Now()}
 	c.must("the pulse is read", func(ctx context.Context) error {
 		response, err := ts.witness().Get(ctx, observedKey)
 		if err == nil {
@@ -345,33 +345,33 @@ func (ts *tenants) finish() fates {
 		}
 		return err
 	})
-	for _, a := range ts.all {
+	for _, a := range ts.applications {
 		ts.changeRivals(a, func(key string) clientv3.Op {
 			// A repeated deletion must not take the lock from Python's waiter, whose key has a value.
 			isRival := clientv3.Compare(clientv3.Value(key), "=", "")
 			return clientv3.OpTxn([]clientv3.Cmp{isRival}, []clientv3.Op{clientv3.OpDelete(key)}, nil)
 		})
 	}
-	ts.await(comebackDeadline, func(a *application, holding string, _ []string) bool {
+	ts.await(recoveryDeadline, func(a *application, holding string, _ []string) bool {
 		return a.history(holding).fate(holding, r).loss != silent
 	})
-	c.together.wait()
+	c.lockstep.wait()
 	keys, log := ts.keys(), fmt.Sprintf("the fault of %s began at %v, and was over after %.1f s\n",
-		c.target.name, c.faultBegan.UTC(), r.at.Sub(c.faultBegan).Seconds())
+		c.target.name, c.faultStart.UTC(), r.at.Sub(c.faultStart).Seconds())
 	ts.each(func(a *application, holding string) {
-		seen := a.history(holding)
-		f := seen.fate(holding, r)
+		reports := a.history(holding)
+		f := reports.fate(holding, r)
 		switch {
 		case f.loss == wonTooEarly:
-			c.violation("%v %s", ts.spot(a, holding), wonTooEarly)
-		case !ts.established[ts.spot(a, holding)]:
+			c.violation("%v %s", ts.fateKey(a, holding), wonTooEarly)
+		case !ts.established[ts.fateKey(a, holding)]:
 			f.loss = neverWorked
-		case f.loss == "" && a.key(holding) != "" && !waits(holding) && !a.hasKey(holding, keys):
+		case f.loss == "" && a.key(holding) != "" && !isWaiter(holding) && !a.hasKey(holding, keys):
 			f.loss = "its key is gone"
 		}
-		all[ts.spot(a, holding)] = f
-		log += fmt.Sprintf("%v: %v\n%s", ts.spot(a, holding), f, seen.timeline(c.faultBegan))
+		results[ts.fateKey(a, holding)] = f
+		log += fmt.Sprintf("%v: %v\n%s", ts.fateKey(a, holding), f, reports.timeline(c.faultStart))
 	})
 	c.save("applications.log", log)
-	return all
+	return results
 }

@@ -27,73 +27,73 @@ type cell struct {
 
 // clientLog has a line for each thing that a cell counts against a server.
 type clientLog struct {
-	began time.Time
-	text  strings.Builder
+	startTime time.Time
+	text      strings.Builder
 }
 
-func (l *clientLog) add(k kind, at time.Time, format string, values ...any) {
-	fmt.Fprintf(&l.text, "%s: %.2f s: %s\n", k.name, at.Sub(l.began).Seconds(), strings.Join(strings.Fields(fmt.Sprintf(format, values...)), " "))
+func (l *clientLog) add(k kind, i time.Time, format string, values ...any) {
+	fmt.Fprintf(&l.text, "%s: %.2f s: %s\n", k.name, i.Sub(l.startTime).Seconds(), strings.Join(strings.Fields(fmt.Sprintf(format, values...)), " "))
 }
 
-func (g *group) count(living map[int64]bool, log *clientLog) cell {
+func (g *group) count(liveLeases map[int64]bool, log *clientLog) cell {
 	c := g.countCalls(log)
-	for at, arrivals := range g.arrivals {
+	for i, arrivals := range g.arrivals {
 		for _, pulse := range g.pulses {
-			arrived, has := arrivals[pulse.value]
-			due := pulse.ended.Add(slowAfter)
-			if pulse.ended.After(log.began) && (!has || arrived.After(due)) && !machine.stalled(pulse.ended, due) {
+			arrival, ok := arrivals[pulse.value]
+			due := pulse.endTime.Add(slowAfter)
+			if pulse.endTime.After(log.startTime) && (!ok || arrival.After(due)) && !machineStalls.stalled(pulse.endTime, due) {
 				c.lateEvents++
-				log.add(g.kind, pulse.ended, "late event at watch %d", at)
+				log.add(g.kind, pulse.endTime, "late event at watch %d", i)
 			}
 		}
 	}
-	for _, one := range g.closed {
+	for _, watch := range g.closed {
 		c.closedStreams++
-		log.add(g.kind, one.ended, "closed watch: %v", one.err)
+		log.add(g.kind, watch.endTime, "closed watch: %v", watch.err)
 	}
 	c.leases = len(g.leases)
-	for at, lease := range g.leases {
-		if when, has := g.givenUp[lease]; has {
+	for i, lease := range g.leases {
+		if lostAt, ok := g.abandonedLeases[lease]; ok {
 			c.lostLeases++
-			log.add(g.kind, when, "lost lease %d (%x): the library has given up", at, lease)
-		} else if !living[lease] {
+			log.add(g.kind, lostAt, "lost lease %d (%x): the library has given up", i, lease)
+		} else if !liveLeases[lease] {
 			c.lostLeases++
-			log.add(g.kind, time.Now(), "lost lease %d (%x): it has expired by now", at, lease)
+			log.add(g.kind, time.Now(), "lost lease %d (%x): it has expired by now", i, lease)
 		}
 	}
 	return c
 }
 
 func (g *group) countCalls(log *clientLog) (c cell) {
-	for _, one := range g.calls {
-		if one.ended.Before(log.began) || machine.stalled(one.began, one.began.Add(slowAfter)) {
+	for _, request := range g.calls {
+		if request.endTime.Before(log.startTime) || machineStalls.stalled(request.startTime, request.startTime.Add(slowAfter)) {
 			continue
 		}
-		bad, took := 0, one.ended.Sub(one.began)
-		if one.err != nil || took > slowAfter {
+		bad, took := 0, request.endTime.Sub(request.startTime)
+		if request.err != nil || took > slowAfter {
 			bad = 1
-			log.add(g.kind, one.began, "%s took %.2f s: %v", one.operation, took.Seconds(), one.err)
+			log.add(g.kind, request.startTime, "%s took %.2f s: %v", request.operation, took.Seconds(), request.err)
 		}
-		if one.operation == newWatch {
+		if request.operation == newWatch {
 			c.silentWatches += bad
 			continue
 		}
 		c.calls++
-		if one.operation == serializableRead {
+		if request.operation == serializableRead {
 			c.badSerializable += bad
 		}
-		if one.began.Sub(log.began) >= settleTime {
+		if request.startTime.Sub(log.startTime) >= settleTime {
 			c.settled++
 			c.settledBad += bad
 		}
-		if one.err != nil {
+		if request.err != nil {
 			c.failed++
 			continue
 		}
 		c.slow += bad
-		if one.operation == serializableRead && one.value < g.pulseAt(one.began.Add(-slowAfter)) {
+		if request.operation == serializableRead && request.value < g.pulseAt(request.startTime.Add(-slowAfter)) {
 			c.old++
-			log.add(g.kind, one.began, "old value")
+			log.add(g.kind, request.startTime, "old value")
 		}
 	}
 	return c
@@ -101,20 +101,20 @@ func (g *group) countCalls(log *clientLog) (c cell) {
 
 // violations takes the final version of each written key. A promise counts from before its request was sent, and a loss
 // from after it was seen, so a slow machine causes no violation.
-func (g *group) violations(versions map[string]int64) (all []string) {
-	for _, one := range g.calls {
-		heldUntil := one.began.Add(time.Duration(one.value) * time.Second)
+func (g *group) violations(versions map[string]int64) (violations []string) {
+	for _, request := range g.calls {
+		heldUntil := request.startTime.Add(time.Duration(request.value) * time.Second)
 		switch {
-		case versions[one.key] > 1:
-			all = append(all, fmt.Sprintf("the write of %q was applied %d times", one.key, versions[one.key]))
-		case one.err != nil:
-		case one.operation == write && versions[one.key] == 0:
-			all = append(all, fmt.Sprintf("the acknowledged write of %q is lost", one.key))
-		case one.operation == read && one.value < g.pulseAt(one.began):
-			all = append(all, fmt.Sprintf("a linearizable read has returned revision %d after %d", one.value, g.pulseAt(one.began)))
-		case one.operation == renewal && one.value > 0 && !g.rivalWon.IsZero() && g.rivalWon.Before(heldUntil):
-			all = append(all, fmt.Sprint("the lock has had two holders at ", g.rivalWon.UTC()))
+		case versions[request.key] > 1:
+			violations = append(violations, fmt.Sprintf("the write of %q was applied %d times", request.key, versions[request.key]))
+		case request.err != nil:
+		case request.operation == write && versions[request.key] == 0:
+			violations = append(violations, fmt.Sprintf("the acknowledged write of %q is lost", request.key))
+		case request.operation == read && request.value < g.pulseAt(request.startTime):
+			violations = append(violations, fmt.Sprintf("a linearizable read has returned revision %d after %d", request.value, g.pulseAt(request.startTime)))
+		case request.operation == renewal && request.value > 0 && !g.rivalAcquired.IsZero() && g.rivalAcquired.Before(heldUntil):
+			violations = append(violations, fmt.Sprint("the lock has had two holders at ", g.rivalAcquired.UTC()))
 		}
 	}
-	return slices.Compact(all)
+	return slices.Compact(violations)
 }

@@ -33,7 +33,7 @@ type client interface {
 	// get returns the revision of the key's last change.
 	get(ctx context.Context, key string, serializable bool) (int64, error)
 	// watch returns when the application learns that its watch has ended.
-	watch(ctx context.Context, key string, from int64, each func(event)) error
+	watch(ctx context.Context, key string, revision int64, onEvent func(event)) error
 	// lock takes the lock of lockPrefix+name with a new lease.
 	lock(ctx context.Context, name string) (lease int64, err error)
 	// renew returns the TTL, which is 0 if the lease is gone.
@@ -75,27 +75,27 @@ var kinds = []kind{
 // newGoClient reconnects each second. With the default backoff it would miss the time in which a member starts.
 // The client ends with ctx. If it has an account, newGoClient waits for the login.
 func newGoClient(ctx context.Context, user account, endpoints ...string) (*clientv3.Client, error) {
-	again := backoff.DefaultConfig
-	again.BaseDelay, again.MaxDelay = 200*time.Millisecond, time.Second
+	backoffConfig := backoff.DefaultConfig
+	backoffConfig.BaseDelay, backoffConfig.MaxDelay = 200*time.Millisecond, time.Second
 	return clientv3.New(clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop(), Context: ctx, Username: user.name, Password: user.password,
-		DialOptions: []grpc.DialOption{grpc.WithConnectParams(grpc.ConnectParams{Backoff: again, MinConnectTimeout: 20 * time.Second})}})
+		DialOptions: []grpc.DialOption{grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoffConfig, MinConnectTimeout: 20 * time.Second})}})
 }
 
 // connectAs returns a client that lasts until the end of the test.
-func (c *cluster) connectAs(user account, endpoint string) (one *clientv3.Client) {
+func (c *cluster) connectAs(user account, endpoint string) (client *clientv3.Client) {
 	c.must("a client connects to "+endpoint, func(attempt context.Context) (err error) {
 		lifetime, cancel := context.WithCancel(context.Background())
 		c.t.Cleanup(cancel)
 		// The deadline of the attempt applies only to the login.
 		stop := context.AfterFunc(attempt, cancel)
-		one, err = newGoClient(lifetime, user, endpoint)
+		client, err = newGoClient(lifetime, user, endpoint)
 		if !stop() && err == nil {
-			return errors.Join(attempt.Err(), one.Close())
+			return errors.Join(attempt.Err(), client.Close())
 		}
 		return err
 	})
-	c.t.Cleanup(func() { one.Close() })
-	return one
+	c.t.Cleanup(func() { client.Close() })
+	return client
 }
 
 type goClient struct{ *clientv3.Client }
@@ -117,13 +117,13 @@ func (c goClient) get(ctx context.Context, key string, serializable bool) (int64
 	return response.Kvs[0].ModRevision, nil
 }
 
-func (c goClient) watch(ctx context.Context, key string, from int64, each func(event)) error {
-	for response := range c.Watch(ctx, key, clientv3.WithRev(from)) {
+func (c goClient) watch(ctx context.Context, key string, revision int64, onEvent func(event)) error {
+	for response := range c.Watch(ctx, key, clientv3.WithRev(revision)) {
 		if err := response.Err(); err != nil {
 			return err
 		}
 		for _, e := range response.Events {
-			each(event{e.Kv.ModRevision, e.Kv.Version})
+			onEvent(event{e.Kv.ModRevision, e.Kv.Version})
 		}
 	}
 	return errors.Join(io.EOF, ctx.Err())
@@ -142,24 +142,24 @@ func (c goClient) lock(ctx context.Context, name string) (int64, error) {
 func (c goClient) renew(ctx context.Context, lease int64) (int64, error) {
 	response, err := c.KeepAliveOnce(ctx, clientv3.LeaseID(lease))
 	if err != nil {
-		return 0, unless(err, rpctypes.ErrLeaseNotFound)
+		return 0, ignoreError(err, rpctypes.ErrLeaseNotFound)
 	}
 	return response.TTL, nil
 }
 
-type watchFunc func(ctx context.Context, key string, from int64, each func(event)) error
+type watchFunc func(ctx context.Context, key string, revision int64, onEvent func(event)) error
 
 // watchByNewClient watches as a program does that has just started.
 func watchByNewClient(user account, endpoints ...string) watchFunc {
 	var turn atomic.Int32
-	return func(ctx context.Context, key string, from int64, each func(event)) error {
+	return func(ctx context.Context, key string, revision int64, onEvent func(event)) error {
 		first := int(turn.Add(1)) % len(endpoints)
 		c, err := newGoClient(ctx, user, slices.Concat(endpoints[first:], endpoints[:first])...)
 		if err != nil {
 			return err
 		}
 		defer c.Close()
-		return goClient{c}.watch(ctx, key, from, each)
+		return goClient{c}.watch(ctx, key, revision, onEvent)
 	}
 }
 
@@ -183,8 +183,8 @@ func startBalancer(c *cluster, next int) string {
 
 func forward(caller net.Conn, endpoints []string, first int) {
 	defer caller.Close()
-	for at := range endpoints {
-		server, err := net.DialTimeout("tcp", endpoints[(first+at)%len(endpoints)], callDeadline)
+	for i := range endpoints {
+		server, err := net.DialTimeout("tcp", endpoints[(first+i)%len(endpoints)], callDeadline)
 		if err != nil {
 			continue
 		}
@@ -223,7 +223,7 @@ func (w *workload) startClients() {
 	proxy := startProxy(c)
 	proxied := w.groups[goProxy].startInGo(watchByNewClient(c.user, proxy), proxy)[0]
 	// The proxy opens a shared stream when a second watcher is up to date. That stream must begin at the target too.
-	second := proxied.Watch(w.streaming, pulseKey)
+	second := proxied.Watch(w.streamCtx, pulseKey)
 	for range 2 {
 		select {
 		case <-second:
@@ -235,25 +235,25 @@ func (w *workload) startClients() {
 		m.filter("")
 	}
 	w.groups[python].start(interpreter.watch, interpreter)
-	json := newGatewayClient(c.t, c.target.clientURL, c.user)
-	w.groups[gateway].start(json.watch, json)
+	jsonClient := newGatewayClient(c.t, c.target.clientURL, c.user)
+	w.groups[gateway].start(jsonClient.watch, jsonClient)
 
 	// From here on the variants keep step, so that their leases are equally old at the fault.
-	c.together.wait()
+	c.lockstep.wait()
 	w.groups[goOne].startInGo(watchByNewClient(c.user, c.target.endpoint()), c.target.endpoint())
 	w.groups[goBalancer].startInGo(watchByNewClient(c.user, startBalancer(c, 0)), startBalancer(c, 0), startBalancer(c, 1), startBalancer(c, 2))
-	all := w.groups[goAll].startInGo(watchByNewClient(c.user, c.clientEndpoints()...), c.clientEndpoints()...)
+	clients := w.groups[goAll].startInGo(watchByNewClient(c.user, c.clientEndpoints()...), c.clientEndpoints()...)
 	// The library renews after a third of the TTL. These leases are spread over that time.
 	for range 3 {
 		time.Sleep(leaseTTL * time.Second / 12)
 		for _, endpoint := range c.clientEndpoints() {
-			one := c.connectAs(c.user, endpoint)
-			w.groups[goAll].keepLease(one)
-			all = append(all, one)
+			client := c.connectAs(c.user, endpoint)
+			w.groups[goAll].keepLease(client)
+			clients = append(clients, client)
 		}
 	}
-	for _, one := range all {
-		one.SetEndpoints(c.clientEndpoints()...)
+	for _, client := range clients {
+		client.SetEndpoints(c.clientEndpoints()...)
 	}
 	w.hasAllClients.Store(true)
 	// The first leases are renewed meanwhile, and not at the moment of the fault.
@@ -261,13 +261,13 @@ func (w *workload) startClients() {
 }
 
 // startInGo starts a client at each of these endpoints.
-func (g *group) startInGo(newWatch watchFunc, endpoints ...string) (all []*clientv3.Client) {
+func (g *group) startInGo(newWatch watchFunc, endpoints ...string) (goClients []*clientv3.Client) {
 	var clients []client
 	for _, endpoint := range endpoints {
-		one := g.cluster.connectAs(g.cluster.user, endpoint)
-		g.keepLease(one)
-		all, clients = append(all, one), append(clients, goClient{one})
+		client := g.cluster.connectAs(g.cluster.user, endpoint)
+		g.keepLease(client)
+		goClients, clients = append(goClients, client), append(clients, goClient{client})
 	}
 	g.start(newWatch, clients...)
-	return all
+	return goClients
 }

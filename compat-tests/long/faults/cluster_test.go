@@ -50,7 +50,7 @@ type cluster struct {
 	t         *testing.T
 	row       row
 	variant   variant
-	together  *barrier
+	lockstep  *barrier
 	authority *harness.Authority
 	// user is the account of the clients and the operator.
 	user account
@@ -59,13 +59,13 @@ type cluster struct {
 	// target has the fault, and the clients with one endpoint. If it is a follower, the first of the others leads.
 	target     *member
 	others     []*member
-	faultBegan time.Time
-	// endStarving is set while the target is starved.
-	endStarving func()
+	faultStart time.Time
+	// stopStarving is set while the target is starved.
+	stopStarving func()
 }
 
-func startCluster(t *testing.T, r row, v variant, together *barrier) *cluster {
-	c := &cluster{t: t, row: r, variant: v, together: together, authority: newAuthority(t)}
+func startCluster(t *testing.T, r row, v variant, lockstep *barrier) *cluster {
+	c := &cluster{t: t, row: r, variant: v, lockstep: lockstep, authority: newAuthority(t)}
 	var initial []string
 	for _, name := range r.memberNames() {
 		m := c.newMember(name)
@@ -97,7 +97,7 @@ func (c *cluster) newMember(name string) *member {
 	m := &member{host: newHost(c.t), name: name, volume: c.t.TempDir()}
 	m.clientURL, m.metricsURL = "http://"+m.endpoint(), "http://"+m.address("clients")+":2381"
 	m.peerURL, m.dataDir = "https://"+m.address("peers")+":2380", filepath.Join(m.volume, "data")
-	m.certify(c.authority)
+	m.issueCertificate(c.authority)
 	if c.row.delaysSyncs {
 		m.disk = disks.New()
 	}
@@ -120,9 +120,9 @@ const tlsPort = "2443"
 
 func (m *member) tlsEndpoint() string { return m.address("clients") + ":" + tlsPort }
 
-// certify gives the member a certificate for its next start.
-func (m *member) certify(by *harness.Authority) {
-	m.certificate = by.SignChanged(m.t, func(template *x509.Certificate) {
+// issueCertificate gives the member a certificate for its next start.
+func (m *member) issueCertificate(ca *harness.Authority) {
+	m.certificate = ca.SignChanged(m.t, func(template *x509.Certificate) {
 		template.IPAddresses = []net.IP{net.ParseIP(m.address("peers")), net.ParseIP(m.address("clients"))}
 	})
 }
@@ -147,30 +147,30 @@ func (m *member) stop() {
 	m.stopped = time.Now()
 }
 
-func (c *cluster) endpoints() (all []string) {
+func (c *cluster) endpoints() (endpoints []string) {
 	for _, m := range c.members {
-		all = append(all, m.endpoint())
+		endpoints = append(endpoints, m.endpoint())
 	}
-	return all
+	return endpoints
 }
 
 // retry repeats a call until it succeeds, or the deadline of a step has passed.
 func retry(ctx context.Context, call func(ctx context.Context) error) error {
-	step, cancel := context.WithTimeout(ctx, stepDeadline)
+	stepCtx, cancel := context.WithTimeout(ctx, stepDeadline)
 	defer cancel()
 	for timeout := time.Second; ; timeout *= 2 {
-		attempt, cancel := context.WithTimeout(step, timeout)
+		attempt, cancel := context.WithTimeout(stepCtx, timeout)
 		err := call(attempt)
 		cancel()
-		if err == nil || !pause(step, 100*time.Millisecond) {
+		if err == nil || !pause(stepCtx, 100*time.Millisecond) {
 			return err
 		}
 	}
 }
 
-func (c *cluster) must(what string, call func(ctx context.Context) error) {
+func (c *cluster) must(description string, call func(ctx context.Context) error) {
 	c.t.Helper()
-	require.NoError(c.t, retry(c.t.Context(), call), what)
+	require.NoError(c.t, retry(c.t.Context(), call), description)
 }
 
 func (c *cluster) waitUntilAllServe() {
@@ -196,18 +196,18 @@ func (c *cluster) restartEtcdAfterPanic(m *member) {
 	}
 }
 
-func (c *cluster) leader() (at int) {
+func (c *cluster) leader() (index int) {
 	c.must("a member leads", func(ctx context.Context) error {
 		status, err := c.members[0].admin.Status(ctx, c.members[0].endpoint())
 		if err != nil {
 			return err
 		}
-		if at = slices.IndexFunc(c.members, func(m *member) bool { return m.id == status.Leader }); at < 0 {
+		if index = slices.IndexFunc(c.members, func(m *member) bool { return m.id == status.Leader }); index < 0 {
 			return fmt.Errorf("the leader is %x", status.Leader)
 		}
 		return nil
 	})
-	return at
+	return index
 }
 
 func (c *cluster) chooseTarget(isLeader bool) {
@@ -221,8 +221,8 @@ func (c *cluster) chooseTarget(isLeader bool) {
 
 // waitUntil returns when the fault is so old, and the other variants have come as far.
 func (c *cluster) waitUntil(age time.Duration) {
-	time.Sleep(time.Until(c.faultBegan.Add(age)))
-	c.together.wait()
+	time.Sleep(time.Until(c.faultStart.Add(age)))
+	c.lockstep.wait()
 }
 
 // violation reports a broken promise. Those of etcd and of an earlier release fail no test.

@@ -16,89 +16,89 @@ import (
 // diagnosis is the record of one play.
 type diagnosis struct {
 	symptoms
-	target          string
-	faultyNames     []string
-	began, injected time.Time
+	target              string
+	faultyNames         []string
+	startTime, injected time.Time
 	// scrapes and reports have ended before the cure.
 	scrapes []*scrape
 	reports []statusReport
 	// advised has the findings that have named the fault, if any has.
-	advised               []finding
-	namedAfter, goneAfter time.Duration
-	probesAfterWait       string
-	isGone                bool
-	last                  statusReport
+	advised                     []finding
+	detectedAfter, clearedAfter time.Duration
+	probesAfterWait             string
+	isCleared                   bool
+	last                        statusReport
 }
 
 // window returns the scrapes that must show the fault: the last three, or an early one if it ends by itself.
 func (d *diagnosis) window() []*scrape {
-	at := slices.IndexFunc(d.scrapes, func(s *scrape) bool { return s.began.Sub(d.injected) >= scrapeInterval })
-	if d.lasts() || at < 0 {
+	i := slices.IndexFunc(d.scrapes, func(s *scrape) bool { return s.startTime.Sub(d.injected) >= scrapeInterval })
+	if d.isPersistent() || i < 0 {
 		return d.scrapes[max(0, len(d.scrapes)-3):]
 	}
-	return d.scrapes[at : at+1]
+	return d.scrapes[i : i+1]
 }
 
-func (d *diagnosis) judge() []complaint {
-	all := slices.Concat(d.judgeReports(), d.judgeScrapes())
-	if d.cure != tooBrief && (d.advised == nil || d.began.Add(d.namedAfter).Sub(d.injected) > namingDeadline) {
-		all = append(all, complaint{"status does not name the fault in time", fmt.Sprint(d.findings, " at ", d.faultyNames)})
+func (d *diagnosis) evaluate() []complaint {
+	complaints := slices.Concat(d.checkReports(), d.checkScrapes())
+	if d.cure != tooBrief && (d.advised == nil || d.startTime.Add(d.detectedAfter).Sub(d.injected) > detectionDeadline) {
+		complaints = append(complaints, complaint{"status does not name the fault in time", fmt.Sprint(d.findings, " at ", d.faultyNames)})
 	}
 	if d.probesAfterWait != "" && d.probesAfterWait != allProbesPass {
-		all = append(all, complaint{"the advised wait ends too early", d.probesAfterWait})
+		complaints = append(complaints, complaint{"the advised wait ends too early", d.probesAfterWait})
 	}
-	if !d.isGone {
-		all = append(all, complaint{"a finding or a failed probe stays after the cure", describe(d.last.Findings)})
+	if !d.isCleared {
+		complaints = append(complaints, complaint{"a finding or a failed probe stays after the cure", describe(d.last.Findings)})
 	}
-	return all
+	return complaints
 }
 
-func (d *diagnosis) judgeReports() (all []complaint) {
+func (d *diagnosis) checkReports() (complaints []complaint) {
 	wantedCode := 2
 	if d.losesQuorum {
 		wantedCode = 3
 	}
 	for _, r := range d.reports {
 		// An election has findings of its own, and so has a machine that stalls.
-		if r.began.Sub(d.injected) < settleTime-time.Second || machine.stalled(r.began, r.ended) {
+		if r.startTime.Sub(d.injected) < settleTime-time.Second || machineStalls.stalled(r.startTime, r.endTime) {
 			continue
 		}
-		when := fmt.Sprintf("after %.0f s", r.ended.Sub(d.began).Seconds())
-		if d.lasts() && r.exitCode != wantedCode {
-			all = append(all, complaint{fmt.Sprint("status exits with ", r.exitCode), when})
+		when := fmt.Sprintf("after %.0f s", r.endTime.Sub(d.startTime).Seconds())
+		if d.isPersistent() && r.exitCode != wantedCode {
+			complaints = append(complaints, complaint{fmt.Sprint("status exits with ", r.exitCode), when})
 		}
-		if r.ended.Sub(r.began) > 5*time.Second && !r.isOverloaded {
-			all = append(all, complaint{"status takes over five seconds", when})
+		if r.endTime.Sub(r.startTime) > 5*time.Second && !r.isOverloaded {
+			complaints = append(complaints, complaint{"status takes over five seconds", when})
 		}
 		for _, f := range r.unexplained() {
-			if !d.isRight(f, d.faultyNames) {
-				all = append(all, complaint{"status has a wrong finding " + f.ID, "at " + cmp.Or(f.Member, "no member") + " " + when})
+			if !d.matches(f, d.faultyNames) {
+				complaints = append(complaints, complaint{"status has a wrong finding " + f.ID, "at " + cmp.Or(f.Member, "no member") + " " + when})
 			}
 		}
 	}
-	return all
+	return complaints
 }
 
-func (d *diagnosis) judgeScrapes() (all []complaint) {
+func (d *diagnosis) checkScrapes() (complaints []complaint) {
 	for _, s := range d.window() {
 		for name, codes := range s.probes {
-			subject, wanted := "the probes of a sound member", allProbesPass
+			subject, want := "the probes of a sound member", allProbesPass
 			if slices.Contains(d.faultyNames, name) {
-				subject, wanted = "the probes of a faulty member", d.probes
+				subject, want = "the probes of a faulty member", d.probes
 			} else if d.losesQuorum {
-				wanted = unready
+				want = unready
 			}
-			if !regexp.MustCompile(wanted).MatchString(codes) && !machine.stalled(s.began, s.ended) {
-				all = append(all, complaint{subject, name + " gives " + codes})
+			if !regexp.MustCompile(want).MatchString(codes) && !machineStalls.stalled(s.startTime, s.endTime) {
+				complaints = append(complaints, complaint{subject, name + " gives " + codes})
 			}
 		}
 	}
 	for _, name := range d.faultyNames {
 		if alert := d.alert + "@" + name; d.alert != "" && !slices.Contains(commonAlerts(d.window()), alert) {
-			all = append(all, complaint{"an alert is missing", alert})
+			complaints = append(complaints, complaint{"an alert is missing", alert})
 		}
 	}
-	return all
+	return complaints
 }
 
 func describe(findings []finding) string {
@@ -111,10 +111,10 @@ func describe(findings []finding) string {
 
 func (d *diagnosis) timeline() (text string) {
 	for _, s := range d.scrapes {
-		text += fmt.Sprintf("%.0f s: %v %v\n", s.began.Sub(d.began).Seconds(), s.probes, s.alerts)
+		text += fmt.Sprintf("%.0f s: %v %v\n", s.startTime.Sub(d.startTime).Seconds(), s.probes, s.alerts)
 	}
 	for _, r := range d.reports {
-		text += fmt.Sprintf("%.0f s: status exits with %d: %s\n", r.ended.Sub(d.began).Seconds(), r.exitCode, describe(r.Findings))
+		text += fmt.Sprintf("%.0f s: status exits with %d: %s\n", r.endTime.Sub(d.startTime).Seconds(), r.exitCode, describe(r.Findings))
 	}
 	return text
 }
@@ -128,20 +128,20 @@ func (d *diagnosis) columns() []string {
 		}
 	}
 	slices.Sort(probes)
-	status, gone := "not named", "stays"
+	status, cleared := "not named", "stays"
 	if d.advised != nil {
-		status = fmt.Sprintf("%s, after %.0f s", describe(d.advised), d.namedAfter.Seconds())
+		status = fmt.Sprintf("%s, after %.0f s", describe(d.advised), d.detectedAfter.Seconds())
 	}
 	for _, f := range d.advised {
 		if d.cure != tooBrief {
 			commands = append(commands, "`"+f.Command+"`")
 		}
 	}
-	if d.isGone {
-		gone = fmt.Sprintf("%.0f s", d.goneAfter.Seconds())
+	if d.isCleared {
+		cleared = fmt.Sprintf("%.0f s", d.clearedAfter.Seconds())
 	}
 	return []string{strings.Join(d.faultyNames, ", "), cmp.Or(strings.Join(probes, "; "), "pass"),
-		cmp.Or(strings.Join(commonAlerts(window), ", "), "none"), status, strings.Join(slices.Compact(commands), ", "), string(d.cure), gone}
+		cmp.Or(strings.Join(commonAlerts(window), ", "), "none"), status, strings.Join(slices.Compact(commands), ", "), string(d.cure), cleared}
 }
 
 // diagnosisTable has the last play of each row.
@@ -157,8 +157,8 @@ func (table *diagnosisTable) add(r row, columns []string, complaints []complaint
 	table.mu.Lock()
 	defer table.mu.Unlock()
 	if earlier, isRepeated := table.left[r.name]; isRepeated {
-		complaints = slices.DeleteFunc(complaints, func(one complaint) bool {
-			return !slices.ContainsFunc(earlier, func(other complaint) bool { return other.subject == one.subject })
+		complaints = slices.DeleteFunc(complaints, func(c complaint) bool {
+			return !slices.ContainsFunc(earlier, func(other complaint) bool { return other.subject == c.subject })
 		})
 	}
 	table.columns[r.name], table.left[r.name] = columns, complaints
@@ -178,8 +178,8 @@ func (table *diagnosisTable) save(t *testing.T) {
 	complaints := ""
 	for _, r := range rows() {
 		verdict := "passed"
-		for _, one := range table.left[r.name] {
-			verdict, complaints = "**failed**", complaints+fmt.Sprintf("- %s: %v\n", r.name, one)
+		for _, c := range table.left[r.name] {
+			verdict, complaints = "**failed**", complaints+fmt.Sprintf("- %s: %v\n", r.name, c)
 		}
 		if columns := table.columns[r.name]; columns != nil {
 			text += tableRow(r.name, strings.Join(columns, " | "), verdict)

@@ -7,9 +7,9 @@ import "regexp"
 type exception struct {
 	// rows is a regular expression for their names.
 	rows, count string
-	// more is how many more than etcd a cell may have.
-	more   func(k kind, etcd cell) int
-	reason string
+	// allowance is how many more than etcd a cell may have.
+	allowance func(k kind, etcd cell) int
+	reason    string
 }
 
 var exceptions = []exception{
@@ -30,10 +30,10 @@ func whereEtcdHasNoneForJSON(k kind, etcd cell) int {
 	return whereEtcdHasNone(k, etcd)
 }
 
-func excused(r row, k kind, count string, etcd cell) int {
+func allowedExcess(r row, k kind, count string, etcd cell) int {
 	for _, e := range exceptions {
 		if e.count == count && regexp.MustCompile(e.rows).MatchString(r.name) {
-			return e.more(k, etcd)
+			return e.allowance(k, etcd)
 		}
 	}
 	return 0

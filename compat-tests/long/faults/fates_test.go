@@ -44,20 +44,20 @@ func (h history) distinctDetails() int {
 }
 
 // timeline leaves out each report that repeats the kind and the error before it.
-func (h history) timeline(faultBegan time.Time) (text string) {
-	for at, r := range h {
-		if at == 0 || r.kind != h[at-1].kind || r.kind != "ok" && r.detail != h[at-1].detail {
-			text += fmt.Sprintf("  %.2f s: %s %s\n", r.at.Sub(faultBegan).Seconds(), r.kind, r.detail)
+func (h history) timeline(faultStart time.Time) (text string) {
+	for i, r := range h {
+		if i == 0 || r.kind != h[i-1].kind || r.kind != "ok" && r.detail != h[i-1].detail {
+			text += fmt.Sprintf("  %.2f s: %s %s\n", r.at.Sub(faultStart).Seconds(), r.kind, r.detail)
 		}
 	}
 	return text
 }
 
-func waits(holding string) bool { return holding == "waiter" || holding == "candidate" }
+func isWaiter(holding string) bool { return holding == "waiter" || holding == "candidate" }
 
 // recovery is the moment at which all members serve again.
 type recovery struct {
-	faultBegan, at time.Time
+	faultStart, at time.Time
 	// version is that of the pulse.
 	version int64
 }
@@ -83,25 +83,25 @@ func (f fate) String() string {
 // fate counts the successes and errors since the fault began.
 func (h history) fate(holding string, r recovery) fate {
 	f, rejections, last := fate{loss: silent}, 0, int64(0)
-	for _, one := range h {
-		isInFault, isLater := one.at.After(r.faultBegan), one.at.After(r.at)
-		switch one.kind {
+	for _, entry := range h {
+		isInFault, isLater := entry.at.After(r.faultStart), entry.at.After(r.at)
+		switch entry.kind {
 		case "end":
-			f.loss = fmt.Sprintf("ended at %.1f s: %s", one.at.Sub(r.faultBegan).Seconds(), one.detail)
+			f.loss = fmt.Sprintf("ended at %.1f s: %s", entry.at.Sub(r.faultStart).Seconds(), entry.detail)
 			return f
 		case "error":
 			if isInFault {
 				f.errors++
 			}
-			if holding == "calls" && isLater && strings.Contains(one.detail, "invalid auth token") {
+			if holding == "calls" && isLater && strings.Contains(entry.detail, "invalid auth token") {
 				if rejections++; rejections == rejectionsMax && f.loss == silent {
 					f.loss = "its token is rejected"
 				}
 			}
 		case "ok":
-			number, _ := strconv.ParseInt(one.detail, 10, 64)
+			number, _ := strconv.ParseInt(entry.detail, 10, 64)
 			switch {
-			case waits(holding) && !isLater:
+			case isWaiter(holding) && !isLater:
 				f.loss = wonTooEarly
 				return f
 			case holding == "watch" && last != 0 && number != last+1:
@@ -123,14 +123,14 @@ func (h history) fate(holding string, r recovery) fate {
 	return f
 }
 
-// spot is a holding in a table.
-type spot struct {
+// fateKey identifies a holding in a table.
+type fateKey struct {
 	library                      string
 	hasAllEndpoints, hasPassword bool
 	holding                      string
 }
 
-func (s spot) String() string {
+func (s fateKey) String() string {
 	text := s.library + ", one endpoint"
 	if s.hasAllEndpoints {
 		text = s.library + ", all endpoints"
@@ -141,10 +141,10 @@ func (s spot) String() string {
 	return text + ": " + s.holding
 }
 
-type fates map[spot]fate
+type fates map[fateKey]fate
 
-func (all fates) spots() []spot {
-	return slices.SortedFunc(maps.Keys(all), func(a, b spot) int { return cmp.Compare(a.String(), b.String()) })
+func (f fates) sortedKeys() []fateKey {
+	return slices.SortedFunc(maps.Keys(f), func(a, b fateKey) int { return cmp.Compare(a.String(), b.String()) })
 }
 
 // result is a scenario with its last fates, and the holdings that were worse in each play.
@@ -152,20 +152,20 @@ type result struct {
 	scenario   scenario
 	plays      int
 	etcd, ours fates
-	worse      []spot
+	worse      []fateKey
 }
 
 func (r *result) add(etcd, ours fates) {
 	if r.plays == 0 {
-		r.etcd, r.ours, r.worse = fates{}, fates{}, ours.spots()
+		r.etcd, r.ours, r.worse = fates{}, fates{}, ours.sortedKeys()
 	}
 	maps.Copy(r.etcd, etcd)
 	maps.Copy(r.ours, ours)
-	r.worse = slices.DeleteFunc(r.worse, func(s spot) bool { return !r.isWorse(s) })
+	r.worse = slices.DeleteFunc(r.worse, func(s fateKey) bool { return !r.isWorse(s) })
 	r.plays++
 }
 
-func (r *result) isWorse(s spot) bool {
+func (r *result) isWorse(s fateKey) bool {
 	etcd, ours := r.etcd[s].loss, r.ours[s].loss
 	switch {
 	case etcd == neverWorked || ours == neverWorked:
@@ -189,7 +189,7 @@ func applicationsTable(results []*result) string {
 			fields = append(fields, r.kept(l))
 		}
 		text += tableRow(append(fields, fmt.Sprint(r.plays), fmt.Sprint(len(r.worse)))...)
-		for _, s := range r.ours.spots() {
+		for _, s := range r.ours.sortedKeys() {
 			if etcd, ours := r.etcd[s], r.ours[s]; etcd.loss+ours.loss != "" || etcd.errors+ours.errors > 0 {
 				verdict := ""
 				if slices.Contains(r.worse, s) {
@@ -203,12 +203,12 @@ func applicationsTable(results []*result) string {
 }
 
 func (r *result) kept(l library) string {
-	var all, etcd, ours int
+	var total, etcd, ours int
 	for s := range r.ours {
 		if s.library != l.title {
 			continue
 		}
-		all++
+		total++
 		if r.etcd[s].loss == "" {
 			etcd++
 		}
@@ -216,19 +216,19 @@ func (r *result) kept(l library) string {
 			ours++
 		}
 	}
-	if all == 0 {
+	if total == 0 {
 		return "not run"
 	}
-	return fmt.Sprintf("%d / %d of %d", etcd, ours, all)
+	return fmt.Sprintf("%d / %d of %d", etcd, ours, total)
 }
 
 func TestHoldingCountsAsKeptOnlyIfUsableAfterRecovery(t *testing.T) {
-	r := recovery{faultBegan: time.UnixMilli(1000), at: time.UnixMilli(2000), version: 7}
+	r := recovery{faultStart: time.UnixMilli(1000), at: time.UnixMilli(2000), version: 7}
 	during, after := time.UnixMilli(1500), time.UnixMilli(2500)
 	rejected := slices.Repeat(history{{after, "error", "etcdserver: invalid auth token"}}, rejectionsMax)
-	for name, one := range map[string]struct {
+	for name, tc := range map[string]struct {
 		holding string
-		seen    history
+		reports history
 		loss    string
 	}{
 		"a renewal after an error": {"lease", history{{during, "error", ""}, {after, "ok", ""}}, ""},
@@ -241,27 +241,27 @@ func TestHoldingCountsAsKeptOnlyIfUsableAfterRecovery(t *testing.T) {
 		"a second holder":          {"waiter", history{{during, "ok", ""}}, wonTooEarly},
 		"no new login":             {"calls", rejected, "its token is rejected"},
 	} {
-		require.Equal(t, one.loss, one.seen.fate(one.holding, r).loss, name)
+		require.Equal(t, tc.loss, tc.reports.fate(tc.holding, r).loss, name)
 	}
 }
 
 func TestHoldingLossFailsOnlyIfSpecificToEtchedInEveryRun(t *testing.T) {
-	always, once, both, broken := spot{holding: "always"}, spot{holding: "once"}, spot{holding: "both"}, spot{holding: "broken"}
+	always, once, both, broken := fateKey{holding: "always"}, fateKey{holding: "once"}, fateKey{holding: "both"}, fateKey{holding: "broken"}
 	lost := fate{loss: silent}
 	etcd := fates{always: {}, once: {}, both: lost, broken: {loss: neverWorked}}
 	var r result
 	r.add(etcd, fates{always: lost, once: lost, both: lost, broken: {}})
-	require.Equal(t, []spot{always, broken, once}, r.worse)
+	require.Equal(t, []fateKey{always, broken, once}, r.worse)
 	r.add(etcd, fates{always: lost, once: {}, both: lost, broken: {}})
-	require.Equal(t, []spot{always, broken}, r.worse)
+	require.Equal(t, []fateKey{always, broken}, r.worse)
 }
 
 func TestHoldingLossIsAllowedOnLoneStartButNotOnHarmlessFault(t *testing.T) {
-	one := spot{}
-	kept, lost := fates{one: {}}, fates{one: {loss: silent}}
+	key := fateKey{}
+	kept, lost := fates{key: {}}, fates{key: {loss: silent}}
 	alone, harmless := result{scenario: scenario{startsAlone: true}}, result{scenario: scenario{isHarmless: true}}
 	alone.add(kept, lost)
 	harmless.add(lost, lost)
 	require.Empty(t, alone.worse)
-	require.Equal(t, []spot{one}, harmless.worse)
+	require.Equal(t, []fateKey{key}, harmless.worse)
 }

@@ -32,10 +32,10 @@ import (
 )
 
 const (
-	// faultSpan is long enough for a lease to expire after an election.
-	faultSpan = 2 * leaseTTL * time.Second
-	// aftermath is how long the clients go on after all members serve again.
-	aftermath = 3 * time.Second
+	// faultDuration is long enough for a lease to expire after an election.
+	faultDuration = 2 * leaseTTL * time.Second
+	// recoveryPeriod is how long the clients go on after all members serve again.
+	recoveryPeriod = 3 * time.Second
 )
 
 // variant is a server with its settings.
@@ -80,98 +80,98 @@ func TestFaults(t *testing.T) {
 	createBridges(t)
 	defer diagnoses.save(t)
 	debug.SetGCPercent(400)
-	go machine.observe(t.Context())
-	all, chosen := rows(), chosenVariants(t)
-	lines := make([]line, len(all))
+	go machineStalls.observe(t.Context())
+	allRows, selected := rows(), chosenVariants(t)
+	lines := make([]line, len(allRows))
 	// A row needs nearly one CPU, and without spare time the machine itself makes calls slow.
-	permits := make(chan struct{}, setting(t, "ETCHED_FAULTS_AT_ONCE", max(1, runtime.NumCPU()/2)))
-	var running sync.WaitGroup
-	for at, r := range all {
+	permits := make(chan struct{}, envInt(t, "ETCHED_FAULTS_AT_ONCE", max(1, runtime.NumCPU()/2)))
+	var wg sync.WaitGroup
+	for i, r := range allRows {
 		permits <- struct{}{}
-		running.Go(func() {
+		wg.Go(func() {
 			defer func() { <-permits }()
-			t.Run(r.name, func(t *testing.T) { lines[at] = playAndJudge(t, r, chosen) })
+			t.Run(r.name, func(t *testing.T) { lines[i] = runAndEvaluate(t, r, selected) })
 		})
 	}
-	running.Wait()
+	wg.Wait()
 	lines = slices.DeleteFunc(lines, func(l line) bool { return len(l.outcomes) == 0 })
 	require.NotEmpty(t, lines, "no row was played")
-	save(t, "table.md", summary(lines, chosen)+"\n"+allCells(lines, chosen))
-	t.Log("\n" + summary(lines, chosen))
+	save(t, "table.md", summary(lines, selected)+"\n"+allCells(lines, selected))
+	t.Log("\n" + summary(lines, selected))
 }
 
-// playAndJudge plays a row until no complaint is left that each play has had. It returns the last play.
-func playAndJudge(t *testing.T, r row, chosen []variant) line {
+// runAndEvaluate plays a row until no complaint is left that each play has had. It returns the last play.
+func runAndEvaluate(t *testing.T, r row, selected []variant) line {
 	l := line{row: r}
-	for limit := setting(t, "ETCHED_FAULTS_PLAYS", 3); l.plays < limit; {
-		l.add(playVariants(t, r, chosen))
-		left := slices.Concat(l.complaints, diagnoses.complaints(r))
-		if len(left) == 0 || t.Failed() {
+	for limit := envInt(t, "ETCHED_FAULTS_PLAYS", 3); l.plays < limit; {
+		l.add(runVariants(t, r, selected))
+		remaining := slices.Concat(l.complaints, diagnoses.complaints(r))
+		if len(remaining) == 0 || t.Failed() {
 			break
 		}
-		t.Logf("play %d has %d complaints, such as: %v", l.plays, len(left), left[0])
+		t.Logf("play %d has %d complaints, such as: %v", l.plays, len(remaining), remaining[0])
 	}
-	for _, one := range l.complaints {
-		t.Error(one)
+	for _, c := range l.complaints {
+		t.Error(c)
 	}
 	l.hasFailed = t.Failed()
-	for _, one := range diagnoses.complaints(r) {
-		t.Error(one)
+	for _, c := range diagnoses.complaints(r) {
+		t.Error(c)
 	}
 	return l
 }
 
-// playVariants plays all at once, so that they see the same machine.
-func playVariants(t *testing.T, r row, chosen []variant) outcomes {
-	all, together := outcomes{}, newBarrier(len(chosen))
+// runVariants plays all at once, so that they see the same machine.
+func runVariants(t *testing.T, r row, selected []variant) outcomes {
+	results, lockstep := outcomes{}, newBarrier(len(selected))
 	var mu sync.Mutex
-	var running sync.WaitGroup
-	for _, v := range chosen {
-		running.Go(func() {
-			defer together.leave()
+	var wg sync.WaitGroup
+	for _, v := range selected {
+		wg.Go(func() {
+			defer lockstep.leave()
 			t.Run(v.name, func(t *testing.T) {
-				cells := play(t, r, v, together)
+				cells := runVariant(t, r, v, lockstep)
 				mu.Lock()
 				defer mu.Unlock()
-				all[v.name] = cells
+				results[v.name] = cells
 			})
 		})
 	}
-	running.Wait()
-	return all
+	wg.Wait()
+	return results
 }
 
-// play takes one cluster through a row.
-func play(t *testing.T, r row, v variant, together *barrier) []cell {
-	c := startCluster(t, r, v, together)
+// runVariant takes one cluster through a row.
+func runVariant(t *testing.T, r row, v variant, lockstep *barrier) []cell {
+	c := startCluster(t, r, v, lockstep)
 	if r.prepare != nil {
 		r.prepare(c)
 	}
 	c.chooseTarget(r.atLeader)
 	w := startWorkload(c)
-	together.wait()
+	lockstep.wait()
 
-	c.faultBegan = time.Now()
+	c.faultStart = time.Now()
 	o := startOperator(c)
 	r.inject(c)
-	o.startAsking()
-	c.waitUntil(faultSpan)
+	o.startPolling()
+	c.waitUntil(faultDuration)
 
 	o.heal()
 	c.waitUntilAllServe()
-	time.Sleep(aftermath)
+	time.Sleep(recoveryPeriod)
 	cells := w.finish()
 	if r.confirm != nil {
 		r.confirm(c)
 	}
-	if lost := cells[goAll].lostLeases; lost > 0 && !r.isBeyondHelp && !machine.stalled(c.faultBegan, time.Now()) {
+	if lost := cells[goAll].lostLeases; lost > 0 && !r.isUnmaskable && !machineStalls.stalled(c.faultStart, time.Now()) {
 		c.violation("clients with all endpoints have lost %d leases", lost)
 	}
 	o.finish()
 	return cells
 }
 
-func chosenVariants(t *testing.T) (chosen []variant) {
+func chosenVariants(t *testing.T) (selected []variant) {
 	names := os.Getenv("ETCHED_FAULTS_VARIANTS")
 	if names == "" {
 		return variants
@@ -179,18 +179,18 @@ func chosenVariants(t *testing.T) (chosen []variant) {
 	for name := range strings.SplitSeq(names, ",") {
 		if name == earlierRelease.name {
 			harness.Needs(t, "$ETCHED_OLD_BIN")
-			chosen = append(chosen, earlierRelease)
+			selected = append(selected, earlierRelease)
 			continue
 		}
-		at := slices.IndexFunc(variants, func(v variant) bool { return v.name == name })
-		require.NotEqual(t, -1, at, "ETCHED_FAULTS_VARIANTS: no variant is called %q", name)
-		chosen = append(chosen, variants[at])
+		i := slices.IndexFunc(variants, func(v variant) bool { return v.name == name })
+		require.NotEqual(t, -1, i, "ETCHED_FAULTS_VARIANTS: no variant is called %q", name)
+		selected = append(selected, variants[i])
 	}
-	return chosen
+	return selected
 }
 
-func setting(t *testing.T, variable string, usual int) int {
-	value, err := strconv.Atoi(cmp.Or(os.Getenv(variable), fmt.Sprint(usual)))
+func envInt(t *testing.T, variable string, defaultValue int) int {
+	value, err := strconv.Atoi(cmp.Or(os.Getenv(variable), fmt.Sprint(defaultValue)))
 	require.NoError(t, err, variable)
 	require.Positive(t, value, variable)
 	return value

@@ -23,12 +23,12 @@ type gatewayHolding struct {
 }
 
 func startGatewayApplication(c *cluster, a *application) {
-	var running sync.WaitGroup
-	c.t.Cleanup(running.Wait)
+	var wg sync.WaitGroup
+	c.t.Cleanup(wg.Wait)
 	for _, holding := range allHoldings {
 		h := &gatewayHolding{application: a, client: newGatewayClient(c.t, a.endpoints[0], c.user), holding: holding}
 		h.client.http.Transport = &http.Transport{TLSClientConfig: c.authority.Trusting(c.t, harness.Pair{})}
-		running.Go(func() {
+		wg.Go(func() {
 			if err := h.run(c.t.Context()); err != nil {
 				a.report(holding, "end", err.Error())
 			}
@@ -39,12 +39,12 @@ func startGatewayApplication(c *cluster, a *application) {
 func (h *gatewayHolding) ok(detail any) { h.report(h.holding, "ok", fmt.Sprint(detail)) }
 
 func (h *gatewayHolding) call(ctx context.Context, path string, body object) (response gatewayResponse, err error) {
-	err = h.client.post(ctx, path, h.token, body, func(one gatewayResponse) { response = one })
+	err = h.client.post(ctx, path, h.token, body, func(message gatewayResponse) { response = message })
 	return response, err
 }
 
-func (h *gatewayHolding) follow(ctx context.Context, path string, body object, each func(gatewayResponse)) error {
-	if err := h.client.post(ctx, path, h.token, body, each); err != nil {
+func (h *gatewayHolding) follow(ctx context.Context, path string, body object, onResponse func(gatewayResponse)) error {
+	if err := h.client.post(ctx, path, h.token, body, onResponse); err != nil {
 		return err
 	}
 	return io.EOF
@@ -58,7 +58,7 @@ func (h *gatewayHolding) run(ctx context.Context) (err error) {
 	}
 	switch h.holding {
 	case "calls":
-		for goesOn := true; goesOn; goesOn = pause(ctx, time.Second) {
+		for running := true; running; running = pause(ctx, time.Second) {
 			if _, err := h.call(ctx, "kv/put", object{"key": []byte("calls/" + h.name)}); err != nil {
 				h.report(h.holding, "error", err.Error())
 			} else {
@@ -67,14 +67,14 @@ func (h *gatewayHolding) run(ctx context.Context) (err error) {
 		}
 		return nil
 	case "watch":
-		return h.follow(ctx, "watch", object{"create_request": object{"key": []byte(observedKey)}}, func(one gatewayResponse) {
-			for _, e := range one.Result.Events {
+		return h.follow(ctx, "watch", object{"create_request": object{"key": []byte(observedKey)}}, func(message gatewayResponse) {
+			for _, e := range message.Result.Events {
 				h.ok(e.Kv.Version)
 			}
 		})
 	case "observer":
-		return h.follow(ctx, "election/observe", object{"name": []byte(observedElection)}, func(one gatewayResponse) {
-			h.ok(string(one.Result.Kv.Value))
+		return h.follow(ctx, "election/observe", object{"name": []byte(observedElection)}, func(message gatewayResponse) {
+			h.ok(string(message.Result.Kv.Value))
 		})
 	}
 	return h.holdKey(ctx)
@@ -83,7 +83,7 @@ func (h *gatewayHolding) run(ctx context.Context) (err error) {
 // holdKey runs the holdings that have a lease.
 func (h *gatewayHolding) holdKey(ctx context.Context) error {
 	ttl := leaseTTL
-	if waits(h.holding) {
+	if isWaiter(h.holding) {
 		ttl = waitingLeaseTTL
 	}
 	granted, err := h.call(ctx, "lease/grant", object{"TTL": ttl})
@@ -100,11 +100,11 @@ func (h *gatewayHolding) holdKey(ctx context.Context) error {
 	if _, err := h.call(ctx, path, object{field: []byte(h.key(h.holding)), "lease": lease}); err != nil {
 		return err
 	}
-	if waits(h.holding) {
+	if isWaiter(h.holding) {
 		h.ok("")
 		return nil
 	}
-	for goesOn := true; goesOn; goesOn = pause(ctx, time.Second) {
+	for running := true; running; running = pause(ctx, time.Second) {
 		renewed, err := h.call(ctx, "lease/keepalive", object{"ID": lease})
 		if err != nil {
 			return err

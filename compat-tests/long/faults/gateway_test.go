@@ -53,12 +53,12 @@ func newGatewayClient(t *testing.T, url string, user account) gatewayClient {
 }
 
 // stream sends a request. A client with an account logs in if it has no token, or if a restarted member has lost it.
-func (c gatewayClient) stream(ctx context.Context, path string, body object, each func(gatewayResponse)) error {
+func (c gatewayClient) stream(ctx context.Context, path string, body object, onResponse func(gatewayResponse)) error {
 	if c.user.name == "" {
-		return c.post(ctx, path, "", body, each)
+		return c.post(ctx, path, "", body, onResponse)
 	}
 	if token := c.token.Load(); token != nil {
-		if err := c.post(ctx, path, *token, body, each); !errors.Is(err, errInvalidToken) {
+		if err := c.post(ctx, path, *token, body, onResponse); !errors.Is(err, errInvalidToken) {
 			return err
 		}
 	}
@@ -67,17 +67,17 @@ func (c gatewayClient) stream(ctx context.Context, path string, body object, eac
 		return err
 	}
 	c.token.Store(&token)
-	return c.post(ctx, path, token, body, each)
+	return c.post(ctx, path, token, body, onResponse)
 }
 
 func (c gatewayClient) login(ctx context.Context) (token string, err error) {
 	body := object{"name": c.user.name, "password": c.user.password}
-	err = c.post(ctx, "auth/authenticate", "", body, func(one gatewayResponse) { token = one.Token })
+	err = c.post(ctx, "auth/authenticate", "", body, func(message gatewayResponse) { token = message.Token })
 	return token, err
 }
 
 // post passes on each object of the response. An error object fails the call, also after a result.
-func (c gatewayClient) post(ctx context.Context, path, token string, body object, each func(gatewayResponse)) error {
+func (c gatewayClient) post(ctx context.Context, path, token string, body object, onResponse func(gatewayResponse)) error {
 	encoded, err := json.Marshal(body)
 	if err != nil {
 		return err
@@ -102,21 +102,21 @@ func (c gatewayClient) post(ctx context.Context, path, token string, body object
 		return fmt.Errorf("%s: %s", response.Status, text)
 	}
 	for decoder, count := json.NewDecoder(response.Body), 0; ; count++ {
-		var one gatewayResponse
-		switch err := decoder.Decode(&one); {
+		var message gatewayResponse
+		switch err := decoder.Decode(&message); {
 		case err == io.EOF && count > 0:
 			return nil
 		case err != nil:
 			return err
-		case one.Error != nil || one.Result.Canceled:
-			return fmt.Errorf("the stream has ended with the error %v", one.Error)
+		case message.Error != nil || message.Result.Canceled:
+			return fmt.Errorf("the stream has ended with the error %v", message.Error)
 		}
-		each(one)
+		onResponse(message)
 	}
 }
 
 func (c gatewayClient) call(ctx context.Context, path string, body object) (response gatewayResponse, err error) {
-	err = c.stream(ctx, path, body, func(one gatewayResponse) { response = one })
+	err = c.stream(ctx, path, body, func(message gatewayResponse) { response = message })
 	return response, err
 }
 
@@ -133,10 +133,10 @@ func (c gatewayClient) get(ctx context.Context, key string, serializable bool) (
 	return response.Kvs[0].Revision, err
 }
 
-func (c gatewayClient) watch(ctx context.Context, key string, from int64, each func(event)) error {
-	return c.stream(ctx, "watch", object{"create_request": object{"key": []byte(key), "start_revision": from}}, func(one gatewayResponse) {
-		for _, e := range one.Result.Events {
-			each(event{e.Kv.Revision, e.Kv.Version})
+func (c gatewayClient) watch(ctx context.Context, key string, revision int64, onEvent func(event)) error {
+	return c.stream(ctx, "watch", object{"create_request": object{"key": []byte(key), "start_revision": revision}}, func(message gatewayResponse) {
+		for _, e := range message.Result.Events {
+			onEvent(event{e.Kv.Revision, e.Kv.Version})
 		}
 	})
 }

@@ -24,19 +24,19 @@ func TestLoadCompactionAndBackupProduceNoStatusFinding(t *testing.T) {
 	harness.NeedsEtched(t)
 	harness.Promtool(t)
 	createBridges(t)
-	go machine.observe(t.Context())
+	go machineStalls.observe(t.Context())
 	c := startCluster(t, row{name: "healthy"}, variant{name: onEtched, kind: harness.Etched}, newBarrier(1))
 	c.chooseTarget(true)
-	c.faultBegan = time.Now()
+	c.faultStart = time.Now()
 	w, term := startWorkload(c), newTerminal(c)
-	w.streams.Go(func() { term.shell(w.streaming, "", "etchedutl backup run --to backup") })
+	w.streams.Go(func() { term.shell(w.streamCtx, "", "etchedutl backup run --to backup") })
 	c.must("the backup has begun", func(ctx context.Context) error {
 		return term.runAdvice(finding{Command: "etchedutl backup verify --from backup"})
 	})
 	for _, m := range c.members {
 		w.streams.Go(func() {
-			for n := 0; pause(w.streaming, 5*time.Millisecond); n++ {
-				_, _ = m.admin.Put(w.streaming, fmt.Sprint("load/", n%100), strings.Repeat(rand.Text(), 40))
+			for n := 0; pause(w.streamCtx, 5*time.Millisecond); n++ {
+				_, _ = m.admin.Put(w.streamCtx, fmt.Sprint("load/", n%100), strings.Repeat(rand.Text(), 40))
 			}
 		})
 	}
@@ -45,18 +45,18 @@ func TestLoadCompactionAndBackupProduceNoStatusFinding(t *testing.T) {
 	for deadline := time.Now().Add(stepDeadline); len(quiet) < rounds; {
 		require.True(t, time.Now().Before(deadline), "no %d quiet rounds in a row:\n%s", rounds, term.transcript.Tail(20))
 		reports := make(chan statusReport, 1)
-		w.streams.Go(func() { reports <- term.status(w.streaming) })
+		w.streams.Go(func() { reports <- term.status(w.streamCtx) })
 		c.must("the compaction", func(ctx context.Context) error {
 			_, err := c.target.admin.Compact(ctx, revision, clientv3.WithCompactPhysical())
-			return unless(err, rpctypes.ErrCompacted)
+			return ignoreError(err, rpctypes.ErrCompacted)
 		})
 		// The backup and the watches get one round to pass this revision.
 		revision = w.pulseAt(time.Now())
 		s, report := scrapeMembers(t.Context(), c.members), <-reports
 		for _, f := range report.Findings {
-			require.True(t, strings.HasSuffix(f.ID, "-slow") || machine.stalled(report.began, report.ended), "%+v", f)
+			require.True(t, strings.HasSuffix(f.ID, "-slow") || machineStalls.stalled(report.startTime, report.endTime), "%+v", f)
 		}
-		if quiet = append(quiet, &s); !report.isQuiet() || machine.stalled(s.began, s.ended) {
+		if quiet = append(quiet, &s); !report.isQuiet() || machineStalls.stalled(s.startTime, s.endTime) {
 			t.Logf("a round is not quiet: status exits with %d: %s", report.exitCode, describe(report.Findings))
 			quiet = nil
 		}

@@ -10,7 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func only(kind int, c cell) []cell {
+func singleCell(kind int, c cell) []cell {
 	cells := make([]cell, len(kinds))
 	cells[kind] = c
 	return cells
@@ -18,7 +18,7 @@ func only(kind int, c cell) []cell {
 
 func TestFaultResultMayExceedEtcdOnlyWithinAllowance(t *testing.T) {
 	firewall, snapshot := row{name: "follower-restart-firewall"}, row{name: "follower-snapshot-while-running"}
-	for name, one := range map[string]struct {
+	for name, tc := range map[string]struct {
 		row        row
 		kind       int
 		ours, etcd cell
@@ -38,29 +38,29 @@ func TestFaultResultMayExceedEtcdOnlyWithinAllowance(t *testing.T) {
 		"gRPC at a hidden member":      {firewall, goOne, cell{old: 15}, cell{failed: 15, badSerializable: 15}, true},
 		"old values in place of fresh": {firewall, gateway, cell{old: 15}, cell{}, true},
 	} {
-		complaints := judge(one.row, outcomes{onEtched: only(one.kind, one.ours), onEtcd: only(one.kind, one.etcd)})
-		require.Equal(t, one.isWorse, len(complaints) > 0, "%s: %v", name, complaints)
+		complaints := evaluate(tc.row, outcomes{onEtched: singleCell(tc.kind, tc.ours), onEtcd: singleCell(tc.kind, tc.etcd)})
+		require.Equal(t, tc.isWorse, len(complaints) > 0, "%s: %v", name, complaints)
 	}
 }
 
 func TestOnlyComplaintsSeenInEveryRunRemain(t *testing.T) {
 	var l line
-	l.add(outcomes{onRedirect: only(goAll, cell{settled: 1000, settledBad: 3})})
-	l.add(outcomes{onRedirect: only(goAll, cell{settled: 1000, settledBad: 4, lostLeases: 1})})
+	l.add(outcomes{onRedirect: singleCell(goAll, cell{settled: 1000, settledBad: 3})})
+	l.add(outcomes{onRedirect: singleCell(goAll, cell{settled: 1000, settledBad: 4, lostLeases: 1})})
 	require.Len(t, l.complaints, 1)
-	l.add(outcomes{onRedirect: only(goAll, cell{settled: 1000, settledBad: 2})})
+	l.add(outcomes{onRedirect: singleCell(goAll, cell{settled: 1000, settledBad: 2})})
 	require.Empty(t, l.complaints)
 }
 
 func TestEveryBrokenGuaranteeIsAViolation(t *testing.T) {
 	now := time.Now()
-	g := &group{workload: &workload{pulses: []call{{ended: now, value: 7}}}, rivalWon: now.Add(9 * time.Second)}
+	g := &group{workload: &workload{pulses: []call{{endTime: now, value: 7}}}, rivalAcquired: now.Add(9 * time.Second)}
 	versions := map[string]int64{"once": 1, "twice": 2}
 	for text, pair := range map[string][2]call{
 		"applied 2 times": {{operation: write, key: "once"}, {operation: write, key: "twice", err: io.EOF}},
 		"is lost":         {{operation: write, key: "never", err: io.EOF}, {operation: write, key: "never"}},
-		"linearizable":    {{operation: read, began: now, value: 7}, {operation: read, began: now, value: 6}},
-		"two holders":     {{operation: renewal, began: now, value: 9}, {operation: renewal, began: now, value: 10}},
+		"linearizable":    {{operation: read, startTime: now, value: 7}, {operation: read, startTime: now, value: 6}},
+		"two holders":     {{operation: renewal, startTime: now, value: 9}, {operation: renewal, startTime: now, value: 10}},
 	} {
 		g.calls = pair[:1]
 		require.Empty(t, g.violations(versions))

@@ -35,7 +35,7 @@ var ruleFiles = []string{"../../../packaging/monitoring/alerts.yaml", "usual_ale
 
 // scrape is what all members have told at one time. The keys are their names.
 type scrape struct {
-	began, ended time.Time
+	startTime, endTime time.Time
 	// probes has the codes of /livez, /readyz and /health, with "-" for no response.
 	probes map[string]string
 	// pages has an empty text for a member that is down.
@@ -63,48 +63,48 @@ func fetch(ctx context.Context, url string) (code, body string) {
 }
 
 func scrapeMembers(ctx context.Context, members []*member) scrape {
-	s := scrape{began: time.Now(), probes: map[string]string{}, pages: map[string]string{}}
+	s := scrape{startTime: time.Now(), probes: map[string]string{}, pages: map[string]string{}}
 	codes, bodies := make([][4]string, len(members)), make([][4]string, len(members))
 	var requests sync.WaitGroup
-	for at, m := range members {
+	for i, m := range members {
 		for n, path := range []string{"/metrics", "/livez", "/readyz", "/health"} {
-			requests.Go(func() { codes[at][n], bodies[at][n] = fetch(ctx, m.metricsURL+path) })
+			requests.Go(func() { codes[i][n], bodies[i][n] = fetch(ctx, m.metricsURL+path) })
 		}
 	}
 	requests.Wait()
-	for at, m := range members {
-		s.pages[m.name], s.probes[m.name] = bodies[at][0], strings.Join(codes[at][1:], " ")
+	for i, m := range members {
+		s.pages[m.name], s.probes[m.name] = bodies[i][0], strings.Join(codes[i][1:], " ")
 	}
-	s.ended = time.Now()
+	s.endTime = time.Now()
 	return s
 }
 
 // keepScraping returns the scrapes that were complete when the context ended.
-func keepScraping(ctx context.Context, members []*member) (all []*scrape) {
-	var running sync.WaitGroup
-	for goesOn := true; goesOn; goesOn = pause(ctx, scrapeInterval) {
+func keepScraping(ctx context.Context, members []*member) (scrapes []*scrape) {
+	var wg sync.WaitGroup
+	for active := true; active; active = pause(ctx, scrapeInterval) {
 		next := new(scrape)
-		all = append(all, next)
-		running.Go(func() {
+		scrapes = append(scrapes, next)
+		wg.Go(func() {
 			if s := scrapeMembers(ctx, members); ctx.Err() == nil {
 				*next = s
 			}
 		})
 	}
-	running.Wait()
-	if at := slices.IndexFunc(all, func(s *scrape) bool { return s.ended.IsZero() }); at >= 0 {
-		return all[:at]
+	wg.Wait()
+	if i := slices.IndexFunc(scrapes, func(s *scrape) bool { return s.endTime.IsZero() }); i >= 0 {
+		return scrapes[:i]
 	}
-	return all
+	return scrapes
 }
 
 // inputSeries has the metrics that the rules name, in promtool's notation.
-func inputSeries(t *testing.T, scrapes []*scrape, rules string) (all []object) {
+func inputSeries(t *testing.T, scrapes []*scrape, rules string) (inputs []object) {
 	isUsed, series := map[string]bool{}, map[string][]string{}
 	for _, word := range regexp.MustCompile(`\w+`).FindAllString(rules, -1) {
 		isUsed[word] = true
 	}
-	for at, s := range scrapes {
+	for i, s := range scrapes {
 		for instance, page := range s.pages {
 			for sample := range strings.Lines(fmt.Sprintln("up", min(1, len(page))) + page) {
 				end, gap := strings.IndexAny(sample, "{ "), strings.LastIndexByte(sample, ' ')
@@ -115,23 +115,23 @@ func inputSeries(t *testing.T, scrapes []*scrape, rules string) (all []object) {
 				require.NoError(t, err, sample)
 				// promtool's clock begins at 0.
 				if strings.HasSuffix(sample[:end], "_timestamp_seconds") && value > 0 {
-					value -= float64(scrapes[0].began.Unix())
+					value -= float64(scrapes[0].startTime.Unix())
 				}
 				key := fmt.Sprintf(`%s{job="etcd",instance=%q,%s}`, sample[:end], instance, strings.Trim(sample[end:gap], "{}"))
 				if series[key] == nil {
 					series[key] = slices.Repeat([]string{"stale"}, len(scrapes))
 				}
-				series[key][at] = strconv.FormatFloat(value, 'f', -1, 64)
+				series[key][i] = strconv.FormatFloat(value, 'f', -1, 64)
 			}
 		}
 	}
 	for key, values := range series {
 		// Thousands of gRPC's counters never move.
 		if !strings.HasPrefix(key, "grpc_") || slices.ContainsFunc(values, func(v string) bool { return v != "0" && v != "stale" }) {
-			all = append(all, object{"series": key, "values": strings.Join(values, " ")})
+			inputs = append(inputs, object{"series": key, "values": strings.Join(values, " ")})
 		}
 	}
-	return all
+	return inputs
 }
 
 var (
@@ -153,9 +153,9 @@ func evaluateAlerts(t *testing.T, scrapes []*scrape) {
 		paths, rules = append(paths, path), rules+string(text)
 	}
 	var queries []object
-	for at := range scrapes {
+	for i := range scrapes {
 		queries = append(queries, object{"expr": "count by (alertname, instance) (ALERTS) or vector(0)",
-			"eval_time": (time.Duration(at) * scrapeInterval).String()})
+			"eval_time": (time.Duration(i) * scrapeInterval).String()})
 	}
 	text, err := json.Marshal(object{"rule_files": paths, "evaluation_interval": scrapeInterval.String(), "tests": []object{
 		{"interval": scrapeInterval.String(), "input_series": inputSeries(t, scrapes, rules), "promql_expr_test": queries}}})
@@ -165,9 +165,9 @@ func evaluateAlerts(t *testing.T, scrapes []*scrape) {
 	output, err := exec.Command(harness.Promtool(t), "test", "rules", file).CombinedOutput()
 	results := promtoolResult.FindAllString(string(output), -1)
 	require.Len(t, results, len(scrapes), "promtool: %v: %s", err, output)
-	for at, result := range results {
+	for i, result := range results {
 		for _, match := range promtoolAlert.FindAllStringSubmatch(result, -1) {
-			scrapes[at].alerts = append(scrapes[at].alerts, strings.TrimSuffix(match[1]+"@"+match[2], "@"))
+			scrapes[i].alerts = append(scrapes[i].alerts, strings.TrimSuffix(match[1]+"@"+match[2], "@"))
 		}
 	}
 }

@@ -23,10 +23,10 @@ var networks = map[string]string{"clients": "198.18", "peers": "198.19"}
 
 // runInOwnNetwork runs this program again, and returns its exit code.
 func runInOwnNetwork() int {
-	again := harness.InOwnNetwork(os.Args...)
-	again.Stdout, again.Stderr = os.Stdout, os.Stderr
-	again.Env = append(again.Env, "NO_PROXY=*", "no_proxy=*", "PATH="+os.Getenv("PATH")+":/usr/sbin:/sbin")
-	if err := again.Run(); err != nil {
+	cmd := harness.InOwnNetwork(os.Args...)
+	cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr
+	cmd.Env = append(cmd.Env, "NO_PROXY=*", "no_proxy=*", "PATH="+os.Getenv("PATH")+":/usr/sbin:/sbin")
+	if err := cmd.Run(); err != nil {
 		fmt.Println(err)
 		return 1
 	}

@@ -12,28 +12,28 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// namingDeadline is the time for a finding to come, after the fault is complete.
-const namingDeadline = 30 * time.Second
+// detectionDeadline is the time for a finding to come, after the fault is complete.
+const detectionDeadline = 30 * time.Second
 
 type operator struct {
 	c *cluster
 	// term is nil in the variants that nobody watches.
 	term *terminal
 	diagnosis
-	watching    context.Context
-	endWatching context.CancelFunc
+	watchCtx    context.Context
+	cancelWatch context.CancelFunc
 	watchers    sync.WaitGroup
-	// named is closed when a report has named the fault.
-	named    chan struct{}
+	// detected is closed when a report has named the fault.
+	detected chan struct{}
 	commands sync.WaitGroup
 }
 
 func startOperator(c *cluster) *operator {
-	o := &operator{c: c, named: make(chan struct{})}
+	o := &operator{c: c, detected: make(chan struct{})}
 	if c.variant.name != onEtched {
 		return o
 	}
-	o.term, o.symptoms, o.began, o.target = newTerminal(c), symptomsOfRow(c.t, c.row), c.faultBegan, c.target.name
+	o.term, o.symptoms, o.startTime, o.target = newTerminal(c), symptomsOfRow(c.t, c.row), c.faultStart, c.target.name
 	faulty := c.affected()
 	if o.faulty != nil {
 		faulty = o.faulty(c)
@@ -41,36 +41,36 @@ func startOperator(c *cluster) *operator {
 	for _, m := range faulty {
 		o.faultyNames = append(o.faultyNames, m.name)
 	}
-	o.watching, o.endWatching = context.WithCancel(c.t.Context())
+	o.watchCtx, o.cancelWatch = context.WithCancel(c.t.Context())
 	c.t.Cleanup(func() { o.watchers.Wait(); o.commands.Wait() })
-	o.watchers.Go(func() { o.scrapes = keepScraping(o.watching, c.members) })
+	o.watchers.Go(func() { o.scrapes = keepScraping(o.watchCtx, c.members) })
 	if o.cure == tooBrief {
-		o.keepAsking()
+		o.pollStatus()
 	}
 	return o
 }
 
-// startAsking is called when the fault is complete. A brief one is over by then, so `status` runs from its beginning.
-func (o *operator) startAsking() {
+// startPolling is called when the fault is complete. A brief one is over by then, so `status` runs from its beginning.
+func (o *operator) startPolling() {
 	o.injected = time.Now()
 	if o.term != nil && o.cure != tooBrief {
-		o.keepAsking()
+		o.pollStatus()
 	}
 }
 
-func (o *operator) keepAsking() {
+func (o *operator) pollStatus() {
 	o.watchers.Go(func() {
-		for goesOn := true; goesOn; goesOn = pause(o.watching, time.Second) {
-			report := o.term.status(o.watching)
-			if o.watching.Err() != nil {
+		for running := true; running; running = pause(o.watchCtx, time.Second) {
+			report := o.term.status(o.watchCtx)
+			if o.watchCtx.Err() != nil {
 				return
 			}
 			o.reports = append(o.reports, report)
-			if o.advised != nil || !o.isNamedBy(report, o.faultyNames) {
+			if o.advised != nil || !o.isDetectedBy(report, o.faultyNames) {
 				continue
 			}
-			o.advised, o.namedAfter = o.rightFindings(report), report.ended.Sub(o.began)
-			close(o.named)
+			o.advised, o.detectedAfter = o.matchingFindings(report), report.endTime.Sub(o.startTime)
+			close(o.detected)
 			// These commands change nothing. Later they would prolong the fault, or have nothing to wait for.
 			if o.cure == byWaiting || o.cure == byOperator {
 				o.commands.Go(o.runCommands)
@@ -79,9 +79,9 @@ func (o *operator) keepAsking() {
 	})
 }
 
-// rightFindings returns those that name a member.
-func (o *operator) rightFindings(report statusReport) []finding {
-	return slices.DeleteFunc(slices.Clone(report.Findings), func(f finding) bool { return f.Member == "" || !o.isRight(f, o.faultyNames) })
+// matchingFindings returns those that name a member.
+func (o *operator) matchingFindings(report statusReport) []finding {
+	return slices.DeleteFunc(slices.Clone(report.Findings), func(f finding) bool { return f.Member == "" || !o.matches(f, o.faultyNames) })
 }
 
 func (o *operator) runCommands() {
@@ -106,18 +106,18 @@ func (o *operator) heal() {
 			// On a slow machine, the injection can take most of the fault's span.
 			time.Sleep(time.Until(o.injected.Add(4*scrapeInterval + scrapeTimeout)))
 			select {
-			case <-o.named:
-			case <-time.After(time.Until(o.injected.Add(namingDeadline))):
+			case <-o.detected:
+			case <-time.After(time.Until(o.injected.Add(detectionDeadline))):
 			}
 		}
-		o.endWatching()
+		o.cancelWatch()
 		o.watchers.Wait()
 	}
-	c.together.wait()
+	c.lockstep.wait()
 	switch {
 	case o.advised != nil && o.cure == byCommand:
 		// A stopped member stays away for as long as in the other variants.
-		time.Sleep(time.Until(c.target.stopped.Add(faultSpan)))
+		time.Sleep(time.Until(c.target.stopped.Add(faultDuration)))
 		o.runCommands()
 		o.term.actAsSystemd()
 	case o.remedy != nil:
@@ -133,11 +133,11 @@ func (o *operator) heal() {
 // awaitHealth waits until `status` has no finding, and all probes pass.
 func (o *operator) awaitHealth() {
 	ctx, healed := o.c.t.Context(), time.Now()
-	for o.isGone = false; !o.isGone && time.Since(healed) < stepDeadline && ctx.Err() == nil; {
+	for o.isCleared = false; !o.isCleared && time.Since(healed) < stepDeadline && ctx.Err() == nil; {
 		o.last = o.term.status(ctx)
-		o.isGone, o.goneAfter = o.last.isQuiet() && len(o.rightFindings(o.last)) == 0, time.Since(healed)
+		o.isCleared, o.clearedAfter = o.last.isQuiet() && len(o.matchingFindings(o.last)) == 0, time.Since(healed)
 		for _, codes := range scrapeMembers(ctx, o.c.members).probes {
-			o.isGone = o.isGone && codes == allProbesPass
+			o.isCleared = o.isCleared && codes == allProbesPass
 		}
 	}
 }
@@ -149,9 +149,9 @@ func (o *operator) finish() {
 	}
 	o.watchers.Wait()
 	o.commands.Wait()
-	if o.cure == byRestart && o.advised != nil && o.isGone {
+	if o.cure == byRestart && o.advised != nil && o.isCleared {
 		o.c.row.inject(o.c)
-		o.advised = o.rightFindings(o.term.status(o.c.t.Context()))
+		o.advised = o.matchingFindings(o.term.status(o.c.t.Context()))
 		require.NotEmpty(o.c.t, o.advised, "the second fault is named")
 		o.runCommands()
 		o.term.actAsSystemd()
@@ -159,5 +159,5 @@ func (o *operator) finish() {
 	}
 	evaluateAlerts(o.c.t, o.scrapes)
 	o.c.save("monitor.log", o.timeline())
-	diagnoses.add(o.c.row, o.columns(), o.judge())
+	diagnoses.add(o.c.row, o.columns(), o.evaluate())
 }

@@ -39,34 +39,34 @@ func TestControlPlaneSurvivesFaults(t *testing.T) {
 	pattern, err := regexp.Compile(os.Getenv("ETCHED_FAULTS_KUBE_ROWS"))
 	require.NoError(t, err, "ETCHED_FAULTS_KUBE_ROWS")
 	// The control plane has its own clients and three members, so other setups do not apply.
-	left := slices.DeleteFunc(rows(), func(r row) bool { return r.setup != setup{} || !pattern.MatchString(r.name) })
-	require.NotEmpty(t, left, "ETCHED_FAULTS_KUBE_ROWS matches no row")
+	remaining := slices.DeleteFunc(rows(), func(r row) bool { return r.setup != setup{} || !pattern.MatchString(r.name) })
+	require.NotEmpty(t, remaining, "ETCHED_FAULTS_KUBE_ROWS matches no row")
 	createBridges(t)
 	table := &planeTable{variants: chosenVariants(t), cells: map[string]map[string]planeCell{}}
 	// Rows with the same flags share a cluster.
-	for number := 1; len(left) > 0; number++ {
-		shared := row{name: fmt.Sprint("plane-", number), flags: left[0].flags, delaysSyncs: true}
-		fits := func(r row) bool { return slices.Equal(r.flags, shared.flags) }
-		together := newBarrier(len(table.variants))
-		var running sync.WaitGroup
+	for number := 1; len(remaining) > 0; number++ {
+		shared := row{name: fmt.Sprint("plane-", number), flags: remaining[0].flags, delaysSyncs: true}
+		hasSameFlags := func(r row) bool { return slices.Equal(r.flags, shared.flags) }
+		lockstep := newBarrier(len(table.variants))
+		var wg sync.WaitGroup
 		for _, v := range table.variants {
-			running.Go(func() {
-				defer together.leave()
+			wg.Go(func() {
+				defer lockstep.leave()
 				t.Run(shared.name+"/"+v.name, func(t *testing.T) {
-					p := startPlane(startCluster(t, shared, v, together))
-					for _, r := range left {
-						if fits(r) {
+					p := startPlane(startCluster(t, shared, v, lockstep))
+					for _, r := range remaining {
+						if hasSameFlags(r) {
 							table.add(t, r, v, p.play(r))
 						}
 					}
 				})
 			})
 		}
-		running.Wait()
-		left = slices.DeleteFunc(left, fits)
+		wg.Wait()
+		remaining = slices.DeleteFunc(remaining, hasSameFlags)
 	}
 	t.Log("\n" + table.markdown())
-	table.judge(t)
+	table.evaluate(t)
 }
 
 func (p *plane) play(r row) (result planeCell) {
@@ -74,34 +74,34 @@ func (p *plane) play(r row) (result planeCell) {
 	if r.prepare != nil {
 		r.prepare(c)
 	}
-	c.together.wait()
+	c.lockstep.wait()
 	c.chooseTarget(r.atLeader)
-	w, failures := &workload{streaming: c.t.Context()}, ""
-	w.calling, w.endCalls = context.WithCancel(c.t.Context())
-	c.faultBegan = time.Now()
+	w, failures := &workload{streamCtx: c.t.Context()}, ""
+	w.callCtx, w.endCalls = context.WithCancel(c.t.Context())
+	c.faultStart = time.Now()
 	w.repeat(planeRequestsPerSecond, func(ctx context.Context, n int) {
-		began := time.Now()
+		start := time.Now()
 		err := p.request(ctx, n)
 		w.record(func() {
 			if result.requests++; err != nil {
 				result.failed++
-				failures += fmt.Sprintf("%.1f s: %v\n", began.Sub(c.faultBegan).Seconds(), err)
-			} else if time.Since(began) > slowAfter {
+				failures += fmt.Sprintf("%.1f s: %v\n", start.Sub(c.faultStart).Seconds(), err)
+			} else if time.Since(start) > slowAfter {
 				result.slow++
 			}
 		})
 	})
 	r.inject(c)
-	c.waitUntil(faultSpan)
+	c.waitUntil(faultDuration)
 	r.heal(c)
 	c.waitUntilAllServe()
-	time.Sleep(aftermath)
+	time.Sleep(recoveryPeriod)
 	w.endCalls()
 	w.callers.Wait()
 	c.save(r.name+".log", failures)
 	result.exits = p.restore()
 	p.awaitConnections()
-	if c.variant.name == onRedirect && !r.isBeyondHelp {
+	if c.variant.name == onRedirect && !r.isUnmaskable {
 		assert.Zero(c.t, result.exits, "exits of controllers in the row %s", r.name)
 	}
 	return result
@@ -150,11 +150,12 @@ func (table *planeTable) sums() map[string]planeCell {
 	return sums
 }
 
-// judge compares sums, with a margin. Chance decides which member has the apiserver's watch, and that can cost all lists of a row.
-func (table *planeTable) judge(t *testing.T) {
+// evaluate compares sums, with a margin.
+// Chance decides which member has the apiserver's watch, and that can cost all lists of a row.
+func (table *planeTable) evaluate(t *testing.T) {
 	sums := table.sums()
-	if etcd, isPlayed := sums[onEtcd]; isPlayed {
-		listsOfRow := planeRequestsPerSecond * int(faultSpan.Seconds()) / 3
+	if etcd, hasRun := sums[onEtcd]; hasRun {
+		listsOfRow := planeRequestsPerSecond * int(faultDuration.Seconds()) / 3
 		for name, sum := range sums {
 			assert.LessOrEqual(t, sum.failed, etcd.failed*5/4+listsOfRow, "failed requests on %s", name)
 			assert.LessOrEqual(t, sum.exits, etcd.exits*3/2+2, "exits of controllers on %s", name)
@@ -172,10 +173,10 @@ func (table *planeTable) markdown() string {
 	}
 	format := func(title string, cells map[string]planeCell) string {
 		fields := []string{title}
-		for at := range 4 {
+		for i := range 4 {
 			fields = append(fields, sideBySide(func(name string) string {
-				if c, isPlayed := cells[name]; isPlayed {
-					return fmt.Sprint([]int{c.requests, c.failed, c.slow, c.exits}[at])
+				if c, hasRun := cells[name]; hasRun {
+					return fmt.Sprint([]int{c.requests, c.failed, c.slow, c.exits}[i])
 				}
 				return "?"
 			}))

@@ -44,14 +44,14 @@ func startPlane(c *cluster) *plane {
 	t, address, authority := c.t, harness.FreePort(c.t), harness.NewAuthority(c.t)
 	_, port, err := net.SplitHostPort(address)
 	require.NoError(t, err)
-	own, admin := authority.Sign(t, "apiserver"), authority.SignUser(t, "admin", "system:masters")
+	serverCert, admin := authority.Sign(t, "apiserver"), authority.SignUser(t, "admin", "system:masters")
 	p := &plane{cluster: c, url: "https://" + address,
 		client: &http.Client{Transport: &http.Transport{TLSClientConfig: authority.Trusting(t, admin), ForceAttemptHTTP2: true}}}
 	p.apiserver = p.newProgram("kube-apiserver", "--etcd-servers=http://"+strings.Join(c.endpoints(), ",http://"),
 		"--bind-address=127.0.0.1", "--secure-port="+port, "--advertise-address="+networks["clients"]+".255.1",
-		"--tls-cert-file="+own.CertFile, "--tls-private-key-file="+own.KeyFile, "--client-ca-file="+authority.File,
-		"--service-account-issuer="+p.url, "--service-account-key-file="+own.CertFile,
-		"--service-account-signing-key-file="+own.KeyFile, "--service-cluster-ip-range=10.96.0.0/16")
+		"--tls-cert-file="+serverCert.CertFile, "--tls-private-key-file="+serverCert.KeyFile, "--client-ca-file="+authority.File,
+		"--service-account-issuer="+p.url, "--service-account-key-file="+serverCert.CertFile,
+		"--service-account-signing-key-file="+serverCert.KeyFile, "--service-cluster-ip-range=10.96.0.0/16")
 	config, err := json.Marshal(object{"apiVersion": "v1", "kind": "Config", "current-context": "it",
 		"clusters": []object{{"name": "it", "cluster": object{"server": p.url, "certificate-authority": authority.File}}},
 		"users":    []object{{"name": "it", "user": object{"client-certificate": admin.CertFile, "client-key": admin.KeyFile}}},
@@ -84,8 +84,8 @@ func (p *plane) launch(program *kubeProgram) {
 	require.NoError(p.t, err)
 }
 
-// ask fails unless the request succeeds. The body of a PATCH is applied, so it also creates the object.
-func (p *plane) ask(ctx context.Context, method, path, body string) ([]byte, error) {
+// callAPI fails unless the request succeeds. The body of a PATCH is applied, so it also creates the object.
+func (p *plane) callAPI(ctx context.Context, method, path, body string) ([]byte, error) {
 	request, err := http.NewRequestWithContext(ctx, method, p.url+path, strings.NewReader(body))
 	if err != nil {
 		return nil, err
@@ -109,13 +109,13 @@ func (p *plane) ask(ctx context.Context, method, path, body string) ([]byte, err
 func (p *plane) request(ctx context.Context, n int) (err error) {
 	switch n % 3 {
 	case 0:
-		_, err = p.ask(ctx, http.MethodPatch, fmt.Sprintf("%s/c%d?fieldManager=test", configMaps, n%50),
+		_, err = p.callAPI(ctx, http.MethodPatch, fmt.Sprintf("%s/c%d?fieldManager=test", configMaps, n%50),
 			fmt.Sprintf(`{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "c%d"}, "data": {"time": "%d"}}`,
 				n%50, time.Now().UnixNano()))
 	case 1:
-		_, err = p.ask(ctx, http.MethodGet, configMaps+"/c0", "")
+		_, err = p.callAPI(ctx, http.MethodGet, configMaps+"/c0", "")
 	default:
-		_, err = p.ask(ctx, http.MethodGet, configMaps+"?labelSelector=absent", "")
+		_, err = p.callAPI(ctx, http.MethodGet, configMaps+"?labelSelector=absent", "")
 	}
 	return err
 }
@@ -124,7 +124,7 @@ func (p *plane) request(ctx context.Context, n int) (err error) {
 func (p *plane) restore() (started int) {
 	p.must("the apiserver is ready", func(ctx context.Context) error {
 		require.True(p.t, p.apiserver.process.Alive(), "the apiserver has exited:\n%s", p.apiserver.log.Tail(5))
-		_, err := p.ask(ctx, http.MethodGet, "/readyz", "")
+		_, err := p.callAPI(ctx, http.MethodGet, "/readyz", "")
 		return err
 	})
 	for n := range 9 {
@@ -135,11 +135,11 @@ func (p *plane) restore() (started int) {
 		p.must(program.name+" leads", func(ctx context.Context) error {
 			if !program.process.Alive() {
 				// This only saves the 15 seconds until the former lease ends.
-				_, _ = p.ask(ctx, http.MethodDelete, leaderLeases+program.name, "")
+				_, _ = p.callAPI(ctx, http.MethodDelete, leaderLeases+program.name, "")
 				p.launch(program)
 				started++
 			}
-			text, err := p.ask(ctx, http.MethodGet, leaderLeases+program.name, "")
+			text, err := p.callAPI(ctx, http.MethodGet, leaderLeases+program.name, "")
 			var lease struct{ Spec struct{ RenewTime time.Time } }
 			if err == nil && (json.Unmarshal(text, &lease) != nil || lease.Spec.RenewTime.Before(since)) {
 				err = fmt.Errorf("the lease is not renewed: %s", text)

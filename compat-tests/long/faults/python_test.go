@@ -35,12 +35,12 @@ type pythonResponse struct {
 }
 
 // startPython starts a client of the target.
-func startPython(of *cluster) *pythonClient {
-	t, timeout := of.t, callDeadline.Seconds()
-	if of.row.hasNoDeadlines {
+func startPython(target *cluster) *pythonClient {
+	t, timeout := target.t, callDeadline.Seconds()
+	if target.row.hasNoDeadlines {
 		timeout = 0
 	}
-	cmd := inOwnSession(os.Getenv("ETCD3_PYTHON"), "-c", pythonSource, of.target.endpoint(), fmt.Sprint(timeout), of.user.name, of.user.password)
+	cmd := inOwnSession(os.Getenv("ETCD3_PYTHON"), "-c", pythonSource, target.target.endpoint(), fmt.Sprint(timeout), target.user.name, target.user.password)
 	var log process.Log
 	cmd.Stderr, cmd.SysProcAttr = &log, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	in, err := cmd.StdinPipe()
@@ -68,7 +68,7 @@ func startPython(of *cluster) *pythonClient {
 	return c
 }
 
-func (c *pythonClient) call(ctx context.Context, command object, each func(event)) (int64, error) {
+func (c *pythonClient) call(ctx context.Context, command object, onEvent func(event)) (int64, error) {
 	responses := make(chan pythonResponse)
 	c.mu.Lock()
 	command["id"] = len(c.receivers)
@@ -89,7 +89,7 @@ func (c *pythonClient) call(ctx context.Context, command object, each func(event
 			if response.Done {
 				return response.Value, nil
 			}
-			each(event{response.Value, response.Version})
+			onEvent(event{response.Value, response.Version})
 		case <-ctx.Done():
 			c.mu.Lock()
 			err = errors.Join(ctx.Err(), c.commands.Encode(object{"id": command["id"], "do": "cancel"}))
@@ -108,8 +108,8 @@ func (c *pythonClient) get(ctx context.Context, key string, serializable bool) (
 	return c.call(ctx, object{"do": "get", "key": key, "serializable": serializable}, nil)
 }
 
-func (c *pythonClient) watch(ctx context.Context, key string, from int64, each func(event)) error {
-	_, err := c.call(ctx, object{"do": "watch", "key": key, "from": from}, each)
+func (c *pythonClient) watch(ctx context.Context, key string, revision int64, onEvent func(event)) error {
+	_, err := c.call(ctx, object{"do": "watch", "key": key, "from": revision}, onEvent)
 	return err
 }
 

@@ -33,9 +33,9 @@ type row struct {
 	// flags are for all members.
 	flags       []string
 	delaysSyncs bool
-	// isBeyondHelp is whether no server could hide the fault: the member runs no code, or there is no quorum. Such a row is
-	// only compared with etcd.
-	isBeyondHelp bool
+	// isUnmaskable is whether no server could hide the fault: the member runs no code, or there is no quorum. Such a row
+	// is only compared with etcd.
+	isUnmaskable bool
 	// prepare runs before the clients start, and may be nil.
 	prepare      func(c *cluster)
 	inject, heal func(c *cluster)
@@ -43,14 +43,14 @@ type row struct {
 	confirm func(c *cluster)
 }
 
-func rows() (all []row) {
+func rows() (result []row) {
 	for _, fault := range slices.Concat(processFaults(), networkFaults(), diskFaults(), returnFaults()) {
-		all = append(all, fault.at(follower), fault.at(leader))
+		result = append(result, fault.at(follower), fault.at(leader))
 	}
-	all = append(all,
-		row{name: "no-quorum", atLeader: true, isBeyondHelp: true, inject: func(c *cluster) { kill(c.others...) }, heal: startAll},
-		row{name: "all-start-apart", atLeader: true, isBeyondHelp: true, inject: startApart, heal: nothing})
-	return append(all, setupRows()...)
+	result = append(result,
+		row{name: "no-quorum", atLeader: true, isUnmaskable: true, inject: func(c *cluster) { kill(c.others...) }, heal: startAll},
+		row{name: "all-start-apart", atLeader: true, isUnmaskable: true, inject: startApart, heal: noHeal})
+	return append(result, setupRows()...)
 }
 
 // The roles that a target can have when its fault begins.
@@ -71,10 +71,10 @@ func processFaults() []row {
 	signal := func(s syscall.Signal) func(*cluster) { return func(c *cluster) { c.target.process.Signal(s) } }
 	return []row{
 		{name: "stopped", inject: func(c *cluster) { c.target.stop() }, heal: startAfterMaintenance},
-		{name: "restarted", inject: func(c *cluster) { c.target.stop(); c.target.start() }, heal: nothing},
+		{name: "restarted", inject: func(c *cluster) { c.target.stop(); c.target.start() }, heal: noHeal},
 		{name: "killed", inject: func(c *cluster) { kill(c.target) }, heal: startAll},
-		{name: "frozen", isBeyondHelp: true, inject: signal(syscall.SIGSTOP), heal: signal(syscall.SIGCONT)},
-		{name: "starved", inject: starve, heal: func(c *cluster) { c.endStarving() }},
+		{name: "frozen", isUnmaskable: true, inject: signal(syscall.SIGSTOP), heal: signal(syscall.SIGCONT)},
+		{name: "starved", inject: starve, heal: func(c *cluster) { c.stopStarving() }},
 	}
 }
 
@@ -89,13 +89,13 @@ const (
 
 func networkFaults() []row {
 	links := func(in, out string) func(*cluster) { return func(c *cluster) { c.filterLinks(in, out) } }
-	fromOne := func(c *cluster) {
-		c.target.filter(from(c.others[0]) + drop)
-		c.others[0].filter(from(c.target) + drop)
+	dropFromOne := func(c *cluster) {
+		c.target.filter(matchSenders(c.others[0]) + drop)
+		c.others[0].filter(matchSenders(c.target) + drop)
 	}
 	return []row{
 		cutOff,
-		{name: "cut-from-one", inject: fromOne, heal: reconnect},
+		{name: "cut-from-one", inject: dropFromOne, heal: reconnect},
 		{name: "cannot-receive", inject: links(dropData, pass), heal: reconnect},
 		{name: "cannot-send", inject: links(pass, dropData), heal: reconnect},
 		{name: "packet-loss", inject: links(dropSome, dropSome), heal: reconnect},
@@ -103,7 +103,7 @@ func networkFaults() []row {
 }
 
 func diskFaults() []row {
-	syncs := func(how disks.Syncs) func(*cluster) { return func(c *cluster) { c.target.disk.Set(how) } }
+	syncs := func(mode disks.Syncs) func(*cluster) { return func(c *cluster) { c.target.disk.Set(mode) } }
 	return []row{
 		{name: "slow-disk", delaysSyncs: true, inject: syncs(disks.Syncs{Delay: 300 * time.Millisecond}), heal: syncs(disks.Syncs{})},
 		{name: "hanging-disk", delaysSyncs: true, inject: syncs(disks.Syncs{Hung: true}), heal: syncs(disks.Syncs{})},
@@ -116,14 +116,14 @@ var shortLog = []string{"--snapshot-count=50", "--snapshot-catchup-entries=200"}
 // returnFaults are those of a member that has been away.
 func returnFaults() []row {
 	unthrottle := func(c *cluster) { c.target.unthrottle() }
-	behind := restartAfter(func(c *cluster) { writeBulk(c); c.target.throttle() })
+	restartBehind := restartAfter(func(c *cluster) { writeBulk(c); c.target.throttle() })
 	return []row{
-		{name: "restart-long-log", inject: behind, heal: unthrottle, confirm: func(c *cluster) { c.expectInLog(receivedSnapshot, false) }},
-		{name: "restart-snapshot", flags: shortLog, inject: behind, heal: unthrottle, confirm: hasSnapshot},
+		{name: "restart-long-log", inject: restartBehind, heal: unthrottle, confirm: func(c *cluster) { c.expectInLog(receivedSnapshot, false) }},
+		{name: "restart-snapshot", flags: shortLog, inject: restartBehind, heal: unthrottle, confirm: hasSnapshot},
 		restartBehindFirewall,
-		{name: "restart-wrong-certificate", inject: restartAfter(func(c *cluster) { c.target.certify(newAuthority(c.t)) }),
-			heal: func(c *cluster) { c.target.stop(); c.target.certify(c.authority); c.target.start() }},
-		{name: "snapshot-while-running", flags: shortLog, inject: fallBehind, heal: nothing, confirm: hasSnapshot},
+		{name: "restart-wrong-certificate", inject: restartAfter(func(c *cluster) { c.target.issueCertificate(newAuthority(c.t)) }),
+			heal: func(c *cluster) { c.target.stop(); c.target.issueCertificate(c.authority); c.target.start() }},
+		{name: "snapshot-while-running", flags: shortLog, inject: fallBehind, heal: noHeal, confirm: hasSnapshot},
 		{name: "repair", prepare: writeBulk, inject: restartAfter(damageStore), heal: endRepair,
 			confirm: func(c *cluster) { c.expectInLog("repairs itself", c.variant.kind == harness.Etched) }},
 	}
@@ -133,8 +133,8 @@ const receivedSnapshot = "received and saved database snapshot"
 
 func hasSnapshot(c *cluster) { c.expectInLog(receivedSnapshot, true) }
 
-// nothing heals a fault that ends by itself.
-func nothing(*cluster) {}
+// noHeal heals a fault that ends by itself.
+func noHeal(*cluster) {}
 
 func kill(members ...*member) {
 	for _, m := range members {
@@ -150,14 +150,14 @@ func startAll(c *cluster) {
 
 // startAfterMaintenance counts from the exit, because etcd serves its open connections for seven seconds after SIGTERM.
 func startAfterMaintenance(c *cluster) {
-	time.Sleep(time.Until(c.target.stopped.Add(faultSpan)))
+	time.Sleep(time.Until(c.target.stopped.Add(faultDuration)))
 	c.target.start()
 }
 
 func startApart(c *cluster) {
 	kill(c.members...)
-	for at, m := range c.members {
-		c.waitUntil(time.Duration(1+3*at) * time.Second)
+	for i, m := range c.members {
+		c.waitUntil(time.Duration(1+3*i) * time.Second)
 		m.start()
 	}
 }
@@ -170,7 +170,7 @@ func starve(c *cluster) {
 	const period, turns = 400 * time.Millisecond, 4
 	offset := time.Duration(starvedMembers.Add(1)%turns) * period / turns
 	ctx, cancel := context.WithCancel(c.t.Context())
-	c.endStarving = cancel
+	c.stopStarving = cancel
 	starved := c.target.process
 	go func() {
 		for pause(ctx, 20*time.Millisecond) {
@@ -181,8 +181,8 @@ func starve(c *cluster) {
 	}()
 }
 
-// from matches the packets that these members send to their peers.
-func from(members ...*member) string {
+// matchSenders matches the packets that these members send to their peers.
+func matchSenders(members ...*member) string {
 	var addresses []string
 	for _, m := range members {
 		addresses = append(addresses, m.address("peers"))
@@ -193,10 +193,10 @@ func from(members ...*member) string {
 // filterLinks sets what happens to packets from the others to the affected members, and to those in the opposite direction.
 func (c *cluster) filterLinks(in, out string) {
 	for _, m := range c.affected() {
-		m.filter(from(c.unaffected()...) + in)
+		m.filter(matchSenders(c.unaffected()...) + in)
 	}
 	for _, m := range c.unaffected() {
-		m.filter(from(c.affected()...) + out)
+		m.filter(matchSenders(c.affected()...) + out)
 	}
 }
 
@@ -207,11 +207,11 @@ func reconnect(c *cluster) { c.filterLinks(pass, pass) }
 // fillVolume shrinks the volume to what is used, and writes so much that the store has to grow.
 func fillVolume(c *cluster) {
 	c.must("the volume shrinks", func(context.Context) error {
-		var now syscall.Statfs_t
-		if err := syscall.Statfs(c.target.volume, &now); err != nil {
+		var stat syscall.Statfs_t
+		if err := syscall.Statfs(c.target.volume, &stat); err != nil {
 			return err
 		}
-		return syscall.Mount("", c.target.volume, "", syscall.MS_REMOUNT, fmt.Sprint("nr_blocks=", now.Blocks-now.Bfree))
+		return syscall.Mount("", c.target.volume, "", syscall.MS_REMOUNT, fmt.Sprint("nr_blocks=", stat.Blocks-stat.Bfree))
 	})
 	writeBulk(c)
 }
@@ -225,15 +225,15 @@ func growVolume(c *cluster) {
 	})
 }
 
-// absence is shorter than a lease, so that the return decides whether the lease is lost.
-const absence = 3 * time.Second
+// downtime is shorter than a lease, so that the return decides whether the lease is lost.
+const downtime = 3 * time.Second
 
 // restartAfter kills the affected members, because the servers need different times for a graceful stop.
 func restartAfter(change func(c *cluster)) func(c *cluster) {
 	return func(c *cluster) {
 		kill(c.affected()...)
 		change(c)
-		c.waitUntil(absence)
+		c.waitUntil(downtime)
 		startAll(c)
 	}
 }
@@ -242,7 +242,7 @@ func restartAfter(change func(c *cluster)) func(c *cluster) {
 func fallBehind(c *cluster) {
 	c.target.filterBothWays("iifname peers "+refuse, "oifname peers "+refuse)
 	writeBulk(c)
-	c.waitUntil(absence)
+	c.waitUntil(downtime)
 	c.target.filter(pass)
 }
 
@@ -257,7 +257,7 @@ func writeBulk(c *cluster) {
 				_, _ = rand.Read(value)
 				failures[writer] = retry(c.t.Context(), func(ctx context.Context) error {
 					_, err := c.members[1].admin.Put(ctx, fmt.Sprint("bulk/", writer, "/", n), string(value))
-					return unless(err, rpctypes.ErrNoSpace)
+					return ignoreError(err, rpctypes.ErrNoSpace)
 				})
 			}
 		})
@@ -281,11 +281,11 @@ func endRepair(c *cluster) {
 	kill(m)
 	c.must("the member is removed", func(ctx context.Context) error {
 		_, err := admin.MemberRemove(ctx, m.id)
-		return unless(err, rpctypes.ErrMemberNotFound)
+		return ignoreError(err, rpctypes.ErrMemberNotFound)
 	})
 	c.must("the member is added", func(ctx context.Context) error {
 		_, err := admin.MemberAdd(ctx, []string{m.peerURL})
-		return unless(err, rpctypes.ErrPeerURLExist)
+		return ignoreError(err, rpctypes.ErrPeerURLExist)
 	})
 	c.must("both others know the member", func(ctx context.Context) error {
 		_, err := c.others[1].admin.MemberList(ctx)
@@ -296,7 +296,7 @@ func endRepair(c *cluster) {
 	m.start()
 }
 
-func unless(err, expected error) error {
+func ignoreError(err, expected error) error {
 	if errors.Is(err, expected) {
 		return nil
 	}

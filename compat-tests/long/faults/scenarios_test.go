@@ -39,47 +39,47 @@ type scenario struct {
 }
 
 func TestApplicationsSurviveFailuresAsOnEtcd(t *testing.T) {
-	all := ownScenarios(t)
+	scenarios := applicationScenarios(t)
 	for _, r := range rows() {
 		// Each scenario has passwords, and applications set no deadlines.
 		if !r.hasPassword && !r.hasNoDeadlines {
-			all = append(all, scenario{row: r})
+			scenarios = append(scenarios, scenario{row: r})
 		}
 	}
-	playScenarios(t, all, "applications", "python", "java", "node", "rust")
+	runScenarios(t, scenarios, "applications", "python", "java", "node", "rust")
 }
 
 // This selection needs no compiler for its clients, and leaves nothing to luck. A short log makes its snapshot cheap.
 func TestScriptsKeepWorkingAsOnEtcd(t *testing.T) {
-	snapshot := row{name: "snapshot", flags: shortLog, inject: missWrites(400, putMany(0)), heal: nothing, confirm: hasSnapshot}
-	playScenarios(t, []scenario{{row: snapshot.at(follower), isBrief: true}, defragmentation, rotation}, "scripts", "python", "node")
+	snapshot := row{name: "snapshot", flags: shortLog, inject: missWrites(400, putMany(0)), heal: noHeal, confirm: hasSnapshot}
+	runScenarios(t, []scenario{{row: snapshot.at(follower), isBrief: true}, defragmentation, rotation}, "scripts", "python", "node")
 }
 
 var (
 	defragmentation = scenario{isBrief: true, isHarmless: true, row: row{name: "defragmentation",
-		prepare: func(c *cluster) { writeMany(c, 100, putMany(10_000)) }, inject: defragmentAll, heal: nothing}}
+		prepare: func(c *cluster) { writeMany(c, 100, putMany(10_000)) }, inject: defragmentAll, heal: noHeal}}
 	rotation = scenario{isBrief: true, isHarmless: true, row: row{name: "certificate-rotation",
-		setup: setup{hasTLS: true}, inject: rotateCertificates, heal: nothing}}
+		setup: setup{hasTLS: true}, inject: rotateCertificates, heal: noHeal}}
 )
 
-// ownScenarios are those that only applications go through.
-func ownScenarios(t *testing.T) []scenario {
+// applicationScenarios are those that only applications go through.
+func applicationScenarios(t *testing.T) []scenario {
 	const simpleTTL, jwtTTL = 10 * time.Second, 30 * time.Second
 	// With default settings, a leader keeps 5,000 entries. etched keeps more, while they have at most 16 MiB or twice the size
 	// of the database. These transactions fill only the log.
-	never := []clientv3.Cmp{clientv3.Compare(clientv3.Version("many"), "<", 0)}
-	ballast := clientv3.OpTxn(never, []clientv3.Op{putMany(4000)}, nil)
-	snapshot := row{name: "snapshot", inject: missWrites(6000, ballast), heal: nothing, confirm: hasSnapshot}
+	alwaysFalse := []clientv3.Cmp{clientv3.Compare(clientv3.Version("many"), "<", 0)}
+	ballast := clientv3.OpTxn(alwaysFalse, []clientv3.Op{putMany(4000)}, nil)
+	snapshot := row{name: "snapshot", inject: missWrites(6000, ballast), heal: noHeal, confirm: hasSnapshot}
 	expiry := func(name, flag string, ttl time.Duration) scenario {
 		inject := func(c *cluster) { outliveTokens(c, ttl) }
-		return scenario{row: row{name: name, flags: []string{flag}, inject: inject, heal: nothing}, isBrief: true, needsPassword: true}
+		return scenario{row: row{name: name, flags: []string{flag}, inject: inject, heal: noHeal}, isBrief: true, needsPassword: true}
 	}
 	key := newAuthority(t).Sign(t, "tokens").KeyFile
 	return []scenario{
 		{row: snapshot.at(follower), isBrief: true},
 		{row: snapshot.at(leader), isBrief: true},
-		{row: row{name: "staggered-restart", inject: startTargetFirst, heal: nothing}, isBrief: true},
-		{row: row{name: "rolling-restart", inject: restartInTurn, heal: nothing}, isBrief: true},
+		{row: row{name: "staggered-restart", inject: startTargetFirst, heal: noHeal}, isBrief: true},
+		{row: row{name: "rolling-restart", inject: restartInTurn, heal: noHeal}, isBrief: true},
 		defragmentation,
 		rotation,
 		expiry("expired-token", fmt.Sprint("--auth-token-ttl=", simpleTTL.Seconds()), simpleTTL),
@@ -88,47 +88,47 @@ func ownScenarios(t *testing.T) []scenario {
 	}
 }
 
-// playScenarios writes the table to the file `name`.md, and the logs to the directory `name`.
-func playScenarios(t *testing.T, all []scenario, name string, languages ...string) {
+// runScenarios writes the table to the file `name`.md, and the logs to the directory `name`.
+func runScenarios(t *testing.T, scenarios []scenario, name string, languages ...string) {
 	harness.Needs(t, "namespaces", "ip", "tc", "nft", "nsenter", "$APPLICATIONS")
 	harness.NeedsEtched(t)
 	built := builtPrograms(t, languages...)
 	createBridges(t)
-	results := make([]*result, len(all))
-	permits := make(chan struct{}, setting(t, "ETCHED_FAULTS_AT_ONCE", max(1, runtime.NumCPU()/2)))
-	var running sync.WaitGroup
-	for at, s := range all {
+	results := make([]*result, len(scenarios))
+	permits := make(chan struct{}, envInt(t, "ETCHED_FAULTS_AT_ONCE", max(1, runtime.NumCPU()/2)))
+	var wg sync.WaitGroup
+	for i, s := range scenarios {
 		permits <- struct{}{}
-		running.Go(func() {
+		wg.Go(func() {
 			defer func() { <-permits }()
 			t.Run(s.name, func(t *testing.T) {
-				results[at] = &result{scenario: s}
-				results[at].playUntilSettled(t, name, built)
+				results[i] = &result{scenario: s}
+				results[i].runUntilSettled(t, name, built)
 			})
 		})
 	}
-	running.Wait()
+	wg.Wait()
 	results = slices.DeleteFunc(results, func(r *result) bool { return r == nil || r.plays == 0 })
 	require.NotEmpty(t, results, "no scenario was played")
 	save(t, name+".md", applicationsTable(results))
 }
 
-// playUntilSettled repeats only the clusters that have a complaint. Luck loses a holding only on etched in at most a
+// runUntilSettled repeats only the clusters that have a complaint. Luck loses a holding only on etched in at most a
 // quarter of the plays, and a scenario has dozens of such holdings, so three plays would not be enough.
-func (r *result) playUntilSettled(t *testing.T, directory string, built []builtProgram) {
+func (r *result) runUntilSettled(t *testing.T, directory string, built []builtProgram) {
 	passwords := []bool{true, false}
 	if r.scenario.needsPassword {
 		passwords = passwords[:1]
 	}
-	for limit := setting(t, "ETCHED_FAULTS_PLAYS", 6); r.plays < limit && len(passwords) > 0; {
-		seen := playClusters(t, r.scenario, fmt.Sprint(directory, "/", r.scenario.name, "/", r.plays+1), built, passwords)
+	for limit := envInt(t, "ETCHED_FAULTS_PLAYS", 6); r.plays < limit && len(passwords) > 0; {
+		observed := runClusters(t, r.scenario, fmt.Sprint(directory, "/", r.scenario.name, "/", r.plays+1), built, passwords)
 		if t.Failed() {
 			return
 		}
-		r.add(seen[onEtcd], seen[onEtched])
+		r.add(observed[onEtcd], observed[onEtched])
 		t.Logf("%d holdings were worse in each of %d plays", len(r.worse), r.plays)
-		passwords = slices.DeleteFunc(passwords, func(has bool) bool {
-			return !slices.ContainsFunc(r.worse, func(s spot) bool { return s.hasPassword == has })
+		passwords = slices.DeleteFunc(passwords, func(hasPassword bool) bool {
+			return !slices.ContainsFunc(r.worse, func(s fateKey) bool { return s.hasPassword == hasPassword })
 		})
 	}
 	for _, s := range r.worse {
@@ -136,17 +136,17 @@ func (r *result) playUntilSettled(t *testing.T, directory string, built []builtP
 	}
 }
 
-// playClusters returns the fates on each server.
-func playClusters(t *testing.T, s scenario, directory string, built []builtProgram, passwords []bool) map[string]fates {
+// runClusters returns the fates on each server.
+func runClusters(t *testing.T, s scenario, directory string, built []builtProgram, passwords []bool) map[string]fates {
 	programs := map[string]*program{}
-	for _, one := range built {
-		p, end := startProgram(t, one)
+	for _, b := range built {
+		p, end := startProgram(t, b)
 		defer end()
-		programs[one.Name] = p
+		programs[b.Name] = p
 	}
-	all, together := map[string]fates{onEtcd: {}, onEtched: {}}, newBarrier(2*len(passwords))
+	results, lockstep := map[string]fates{onEtcd: {}, onEtched: {}}, newBarrier(2*len(passwords))
 	var mu sync.Mutex
-	var running sync.WaitGroup
+	var wg sync.WaitGroup
 	for _, hasPassword := range passwords {
 		r, label := s.row, "anonymous"
 		if hasPassword {
@@ -156,42 +156,42 @@ func playClusters(t *testing.T, s scenario, directory string, built []builtProgr
 		}
 		r.name = directory + "/" + label
 		for _, v := range variants[:2] {
-			running.Go(func() {
-				defer together.leave()
+			wg.Go(func() {
+				defer lockstep.leave()
 				t.Run(label+"/"+v.name, func(t *testing.T) {
-					seen := s.play(startCluster(t, r, v, together), programs)
+					observed := s.play(startCluster(t, r, v, lockstep), programs)
 					mu.Lock()
 					defer mu.Unlock()
-					maps.Copy(all[v.name], seen)
+					maps.Copy(results[v.name], observed)
 				})
 			})
 		}
 	}
-	running.Wait()
-	return all
+	wg.Wait()
+	return results
 }
 
 func (s scenario) play(c *cluster, programs map[string]*program) fates {
 	if s.prepare != nil {
 		s.prepare(c)
 	}
-	c.together.wait()
+	c.lockstep.wait()
 	c.chooseTarget(s.atLeader)
 	applications := startApplications(c, programs)
-	c.together.wait()
+	c.lockstep.wait()
 
-	c.faultBegan = time.Now()
+	c.faultStart = time.Now()
 	s.inject(c)
 	if !s.isBrief {
-		c.waitUntil(faultSpan)
+		c.waitUntil(faultDuration)
 	}
 	s.heal(c)
 	c.waitUntilAllServe()
-	seen := applications.finish()
+	observed := applications.finish()
 	if s.confirm != nil {
 		s.confirm(c)
 	}
-	return seen
+	return observed
 }
 
 func putMany(size int) clientv3.Op { return clientv3.OpPut("many", strings.Repeat("x", size)) }
@@ -201,7 +201,7 @@ func missWrites(count int, operation clientv3.Op) func(*cluster) {
 	return func(c *cluster) {
 		c.target.filterBothWays("iifname peers "+refuse, "oifname peers "+refuse)
 		writeMany(c, count, operation)
-		c.waitUntil(absence)
+		c.waitUntil(downtime)
 		c.target.filter(pass)
 	}
 }
@@ -247,7 +247,7 @@ func isolate(c *cluster) {
 	for _, m := range c.others {
 		m.filter(fmt.Sprintf("ip saddr { %s, %s } %s", c.target.address("peers"), c.target.address("clients"), drop))
 	}
-	c.target.filter(from(c.others...) + drop)
+	c.target.filter(matchSenders(c.others...) + drop)
 }
 
 func defragmentAll(c *cluster) {
@@ -256,7 +256,7 @@ func defragmentAll(c *cluster) {
 		if err == nil {
 			_, err = c.target.admin.Compact(ctx, response.Header.Revision, clientv3.WithCompactPhysical())
 		}
-		return unless(err, rpctypes.ErrCompacted)
+		return ignoreError(err, rpctypes.ErrCompacted)
 	})
 	for _, m := range c.members {
 		c.must(m.name+" is defragmented", func(ctx context.Context) error {
@@ -271,7 +271,7 @@ func rotateCertificates(c *cluster) {
 	dialer := tls.Dialer{Config: c.authority.Trusting(c.t, harness.Pair{})}
 	for _, m := range c.members {
 		inUse := m.certificate
-		m.certify(c.authority)
+		m.issueCertificate(c.authority)
 		renewed, err := tls.LoadX509KeyPair(m.certificate.CertFile, m.certificate.KeyFile)
 		require.NoError(c.t, err)
 		require.NoError(c.t, os.Rename(m.certificate.KeyFile, inUse.KeyFile))
@@ -282,8 +282,8 @@ func rotateCertificates(c *cluster) {
 				return err
 			}
 			defer connection.Close()
-			if shown := connection.(*tls.Conn).ConnectionState().PeerCertificates[0]; !shown.Equal(renewed.Leaf) {
-				return fmt.Errorf("it shows number %v", shown.SerialNumber)
+			if served := connection.(*tls.Conn).ConnectionState().PeerCertificates[0]; !served.Equal(renewed.Leaf) {
+				return fmt.Errorf("it shows number %v", served.SerialNumber)
 			}
 			return nil
 		})

@@ -90,11 +90,11 @@ func (c *cluster) enableAuthentication() {
 	for _, user := range []account{root, c.user} {
 		c.must("the user is added", func(ctx context.Context) error {
 			_, err := admin.UserAdd(ctx, user.name, user.password)
-			return unless(err, rpctypes.ErrUserAlreadyExist)
+			return ignoreError(err, rpctypes.ErrUserAlreadyExist)
 		})
 		c.must("the role is added", func(ctx context.Context) error {
 			_, err := admin.RoleAdd(ctx, user.name)
-			return unless(err, rpctypes.ErrRoleAlreadyExist)
+			return ignoreError(err, rpctypes.ErrRoleAlreadyExist)
 		})
 		c.must("the role is granted", func(ctx context.Context) error {
 			_, err := admin.UserGrantRole(ctx, user.name, user.name)
@@ -108,7 +108,7 @@ func (c *cluster) enableAuthentication() {
 	c.must("authentication is enabled", func(ctx context.Context) error {
 		_, err := admin.AuthEnable(ctx)
 		// Only a cluster with authentication rejects the retry for its missing user.
-		return unless(err, rpctypes.ErrUserEmpty)
+		return ignoreError(err, rpctypes.ErrUserEmpty)
 	})
 	for _, m := range c.members {
 		m.admin = c.connectAs(root, m.endpoint())

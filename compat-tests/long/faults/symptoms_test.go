@@ -96,21 +96,21 @@ func symptomsOfRow(t *testing.T, r row) symptoms {
 	return symptoms{}
 }
 
-// lasts is whether the fault stays until somebody acts.
-func (s symptoms) lasts() bool { return s.cure != byWaiting && s.cure != tooBrief }
+// isPersistent is whether the fault stays until somebody acts.
+func (s symptoms) isPersistent() bool { return s.cure != byWaiting && s.cure != tooBrief }
 
-// isRight is whether a finding is true of the fault at these members.
-func (s symptoms) isRight(f finding, faulty []string) bool {
+// matches is whether a finding is true of the fault at these members.
+func (s symptoms) matches(f finding, faulty []string) bool {
 	if f.Member == "" {
 		return s.losesQuorum && f.ID == "no-quorum"
 	}
 	return slices.Contains(s.findings, f.ID) && slices.Contains(faulty, f.Member)
 }
 
-// isNamedBy is whether the right findings of a report name all faulty members.
-func (s symptoms) isNamedBy(r statusReport, faulty []string) bool {
+// isDetectedBy is whether the matching findings of a report name all faulty members.
+func (s symptoms) isDetectedBy(r statusReport, faulty []string) bool {
 	return !slices.ContainsFunc(faulty, func(name string) bool {
-		return !slices.ContainsFunc(r.Findings, func(f finding) bool { return s.isRight(f, faulty) && (f.Member == name || f.Peer == name) })
+		return !slices.ContainsFunc(r.Findings, func(f finding) bool { return s.matches(f, faulty) && (f.Member == name || f.Peer == name) })
 	})
 }
 
@@ -125,7 +125,7 @@ func onlyGrowVolume(c *cluster) {
 
 func replaceCertificateFiles(c *cluster) {
 	inUse := c.target.certificate
-	c.target.certify(c.authority)
+	c.target.issueCertificate(c.authority)
 	require.NoError(c.t, os.Rename(c.target.certificate.KeyFile, inUse.KeyFile))
 	require.NoError(c.t, os.Rename(c.target.certificate.CertFile, inUse.CertFile))
 	c.target.certificate = inUse

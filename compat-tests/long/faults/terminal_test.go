@@ -26,11 +26,11 @@ type finding struct{ ID, Member, Peer, Advice, Command string }
 type memberState struct{ Name, State string }
 
 type statusReport struct {
-	Members      []memberState
-	Findings     []finding
-	exitCode     int
-	began, ended time.Time
-	isOverloaded bool
+	Members            []memberState
+	Findings           []finding
+	exitCode           int
+	startTime, endTime time.Time
+	isOverloaded       bool
 }
 
 // isOverloaded is whether processes queue for the CPUs of this machine. Then any member may really be slow.
@@ -55,8 +55,8 @@ func (r statusReport) isQuiet() bool {
 	return len(r.unexplained()) == 0 && r.exitCode == 2*min(1, len(r.Findings))
 }
 
-// standIns replace the programs that need a real machine. The shell's PATH has nothing that could change this one.
-var standIns = map[string]string{
+// stubScripts replace the programs that need a real machine. The shell's PATH has nothing that could change this one.
+var stubScripts = map[string]string{
 	"ssh":        `export MACHINE="${1#*@}"; shift; eval "$*"`,
 	"sudo":       `exec "$@"`,
 	"systemctl":  `if [ "$2" = is-enabled ]; then [ "$3" = etched ]; else echo "$MACHINE $*" >> requests; fi`,
@@ -73,7 +73,7 @@ type terminal struct {
 
 func newTerminal(c *cluster) *terminal {
 	term := &terminal{cluster: c, directory: c.t.TempDir()}
-	for name, script := range standIns {
+	for name, script := range stubScripts {
 		// A child of a fork in another goroutine could keep the file open, and then it could not be executed.
 		run(c.t, "#!/bin/sh\n"+script+"\n", "sh", "-c", `cat > "$0" && chmod +x "$0"`, term.path(name))
 	}
@@ -104,20 +104,20 @@ func (term *terminal) shell(ctx context.Context, machine, line string) ([]byte, 
 	}
 	command.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
 	command.Cancel = func() error { return syscall.Kill(-command.Process.Pid, syscall.SIGKILL) }
-	began := time.Since(term.faultBegan)
+	start := time.Since(term.faultStart)
 	output, err := command.Output()
-	fmt.Fprintf(&term.transcript, "%.1f s to %.1f s %s$ %s\n%s%serror: %v\n\n", began.Seconds(),
-		time.Since(term.faultBegan).Seconds(), machine, line, output, stderr.String(), err)
+	fmt.Fprintf(&term.transcript, "%.1f s to %.1f s %s$ %s\n%s%serror: %v\n\n", start.Seconds(),
+		time.Since(term.faultStart).Seconds(), machine, line, output, stderr.String(), err)
 	return output, command.ProcessState.ExitCode()
 }
 
 func (term *terminal) status(ctx context.Context) statusReport {
-	report := statusReport{began: time.Now()}
+	report := statusReport{startTime: time.Now()}
 	output, code := term.shell(ctx, "", "etchedutl status -w json")
 	if err := json.Unmarshal(output, &report); err != nil && ctx.Err() == nil {
 		term.t.Errorf("status has exited with %d, and printed no report: %v", code, err)
 	}
-	report.exitCode, report.ended, report.isOverloaded = code, time.Now(), isOverloaded()
+	report.exitCode, report.endTime, report.isOverloaded = code, time.Now(), isOverloaded()
 	return report
 }
 
@@ -145,12 +145,12 @@ func (term *terminal) actAsSystemd() {
 	requests, err := os.ReadFile(term.path("requests"))
 	require.NoError(term.t, err, "no advice has called systemctl")
 	for request := range strings.Lines(string(requests)) {
-		machine, arguments, _ := strings.Cut(strings.TrimSpace(request), " ")
-		at := slices.IndexFunc(term.members, func(m *member) bool { return slices.Contains(m.hostNames(), machine) })
-		require.NotEqual(term.t, -1, at, "no machine is called %q", machine)
-		require.Contains(term.t, []string{"start etched", "restart etched"}, arguments)
-		m := term.members[at]
-		if arguments == "restart etched" {
+		machine, args, _ := strings.Cut(strings.TrimSpace(request), " ")
+		i := slices.IndexFunc(term.members, func(m *member) bool { return slices.Contains(m.hostNames(), machine) })
+		require.NotEqual(term.t, -1, i, "no machine is called %q", machine)
+		require.Contains(term.t, []string{"start etched", "restart etched"}, args)
+		m := term.members[i]
+		if args == "restart etched" {
 			m.process.Signal(syscall.SIGTERM)
 			m.process.Signal(syscall.SIGCONT)
 			require.True(term.t, m.process.Wait(stepDeadline), "%s does not exit on SIGTERM", m.name)

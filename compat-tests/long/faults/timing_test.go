@@ -41,7 +41,7 @@ type stalls struct {
 	spans [][2]time.Time
 }
 
-var machine stalls
+var machineStalls stalls
 
 func (s *stalls) observe(ctx context.Context) {
 	for last := time.Now(); pause(ctx, 50*time.Millisecond); {
@@ -66,10 +66,10 @@ func (s *stalls) stalled(from, to time.Time) bool {
 func inOwnSession(command ...string) *exec.Cmd { return exec.Command("setsid", command...) }
 
 // pause returns false if the context ends first.
-func pause(ctx context.Context, span time.Duration) bool {
+func pause(ctx context.Context, duration time.Duration) bool {
 	select {
 	case <-ctx.Done():
-	case <-time.After(span):
+	case <-time.After(duration):
 	}
 	return ctx.Err() == nil
 }

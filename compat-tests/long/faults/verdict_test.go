@@ -45,43 +45,43 @@ type line struct {
 	hasFailed  bool
 }
 
-func (l *line) add(play outcomes) {
-	l.complaints = slices.DeleteFunc(judge(l.row, play), func(now complaint) bool {
-		return l.plays > 0 && !slices.ContainsFunc(l.complaints, func(before complaint) bool { return before.subject == now.subject })
+func (l *line) add(results outcomes) {
+	l.complaints = slices.DeleteFunc(evaluate(l.row, results), func(current complaint) bool {
+		return l.plays > 0 && !slices.ContainsFunc(l.complaints, func(previous complaint) bool { return previous.subject == current.subject })
 	})
-	l.outcomes = play
+	l.outcomes = results
 	l.plays++
 }
 
-func judge(r row, play outcomes) (all []complaint) {
-	if play[onEtcd] != nil {
-		for at, ours := range play[onEtched] {
-			all = append(all, compare(r, kinds[at], ours, play[onEtcd][at])...)
+func evaluate(r row, results outcomes) (complaints []complaint) {
+	if results[onEtcd] != nil {
+		for i, ours := range results[onEtched] {
+			complaints = append(complaints, compare(r, kinds[i], ours, results[onEtcd][i])...)
 		}
 	}
 	for _, name := range []string{onEtched, onRedirect} {
-		if r.isBeyondHelp || play[name] == nil {
+		if r.isUnmaskable || results[name] == nil {
 			continue
 		}
-		c, subject := play[name][goAll], kinds[goAll].name+" on "+name
+		c, subject := results[name][goAll], kinds[goAll].name+" on "+name
 		// The play itself reports this only if the machine has not stalled.
 		if c.lostLeases > 0 {
-			all = append(all, complaint{subject + ": lost leases", fmt.Sprintf("%d of %d", c.lostLeases, c.leases)})
+			complaints = append(complaints, complaint{subject + ": lost leases", fmt.Sprintf("%d of %d", c.lostLeases, c.leases)})
 		}
 		if name == onRedirect && (c.settled == 0 || float64(c.settledBad) > badShareMax*float64(c.settled)) {
-			all = append(all, complaint{subject + ": failed or slow after 5 s", fmt.Sprintf("%d of %d", c.settledBad, c.settled)})
+			complaints = append(complaints, complaint{subject + ": failed or slow after 5 s", fmt.Sprintf("%d of %d", c.settledBad, c.settled)})
 		}
 	}
-	return all
+	return complaints
 }
 
-func compare(r row, k kind, ours, etcd cell) (all []complaint) {
-	check := func(what string, ours, theirs, allowed int) {
-		if allowed += excused(r, k, what, etcd); ours > theirs+allowed {
-			all = append(all, complaint{k.name + ": " + what, fmt.Sprintf("%d, etcd %d, allowance %d", ours, theirs, allowed)})
+func compare(r row, k kind, ours, etcd cell) (complaints []complaint) {
+	check := func(name string, ours, theirs, allowed int) {
+		if allowed += allowedExcess(r, k, name, etcd); ours > theirs+allowed {
+			complaints = append(complaints, complaint{k.name + ": " + name, fmt.Sprintf("%d, etcd %d, allowance %d", ours, theirs, allowed)})
 		}
 	}
-	checkRate := func(what string, ours, etcd, perSecond int) {
+	checkRate := func(name string, ours, etcd, perSecond int) {
 		allowed := callsInFlight
 		if r.atLeader || !k.hasChoice {
 			allowed += perSecond
@@ -89,13 +89,13 @@ func compare(r row, k kind, ours, etcd cell) (all []complaint) {
 		if k.hasChoice {
 			allowed += int(2 * math.Sqrt(float64(ours+etcd)))
 		}
-		check(what, ours, etcd, allowed)
+		check(name, ours, etcd, allowed)
 	}
 	calls := k.rounds * len(round)
 	checkRate("failed calls", ours.failed, etcd.failed, calls)
 	// A slow response is better than none.
 	checkRate("failed or slow calls", ours.failed+ours.slow, etcd.failed+etcd.slow, calls)
-	if k.hasChoice && !r.isBeyondHelp {
+	if k.hasChoice && !r.isUnmaskable {
 		// By then the election is over.
 		checkRate("failed or slow calls after 5 s", ours.settledBad, etcd.settledBad, 0)
 	}
@@ -104,9 +104,9 @@ func compare(r row, k kind, ours, etcd cell) (all []complaint) {
 	checkRate("late events", ours.lateEvents, etcd.lateEvents, pulsesPerSecond)
 	check("closed streams", ours.closedStreams, etcd.closedStreams, 0)
 	atRisk := 0
-	if r.isBeyondHelp {
+	if r.isUnmaskable {
 		atRisk = ours.leases * 3 / leaseTTL
 	}
 	check("lost leases", ours.lostLeases, etcd.lostLeases, atRisk)
-	return all
+	return complaints
 }

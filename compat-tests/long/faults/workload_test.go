@@ -42,9 +42,9 @@ const (
 var round = []operation{write, read, serializableRead, renewal}
 
 type call struct {
-	operation    operation
-	began, ended time.Time
-	err          error
+	operation          operation
+	startTime, endTime time.Time
+	err                error
 	// key is that of a write.
 	key string
 	// value is the revision of a pulse or a read, or the TTL of a renewal.
@@ -55,7 +55,7 @@ type workload struct {
 	cluster *cluster
 	groups  []*group
 	// Streams outlive the calls, so that the last pulse can arrive.
-	calling, streaming   context.Context
+	callCtx, streamCtx   context.Context
 	endCalls, endStreams context.CancelFunc
 	callers, streams     sync.WaitGroup
 	// waiting is the context of the calls without a deadline.
@@ -76,22 +76,22 @@ type group struct {
 	calls []call
 	// arrivals has the time of each revision, for each standing watch.
 	arrivals []map[int64]time.Time
-	// closed has the ends of standing watches, and givenUp those of Go's streams of renewals.
-	closed  []call
-	givenUp map[int64]time.Time
-	leases  []int64
-	// rivalWon is when another client has got the lock, if it has.
-	rivalWon time.Time
+	// closed has the ends of standing watches, and abandonedLeases those of Go's streams of renewals.
+	closed          []call
+	abandonedLeases map[int64]time.Time
+	leases          []int64
+	// rivalAcquired is when another client has got the lock, if it has.
+	rivalAcquired time.Time
 }
 
 func startWorkload(c *cluster) *workload {
 	w := &workload{cluster: c}
-	w.calling, w.endCalls = context.WithCancel(c.t.Context())
-	w.streaming, w.endStreams = context.WithCancel(c.t.Context())
+	w.callCtx, w.endCalls = context.WithCancel(c.t.Context())
+	w.streamCtx, w.endStreams = context.WithCancel(c.t.Context())
 	w.waiting, w.endWaiting = context.WithCancel(c.t.Context())
 	c.t.Cleanup(func() { w.callers.Wait(); w.streams.Wait() })
 	for _, k := range kinds {
-		w.groups = append(w.groups, &group{workload: w, kind: k, givenUp: map[int64]time.Time{}})
+		w.groups = append(w.groups, &group{workload: w, kind: k, abandonedLeases: map[int64]time.Time{}})
 	}
 	c.must("the first pulse", w.pulse)
 	// Only an acknowledged pulse can be late. Without the retry, a server that loses writes in an election has fewer of them.
@@ -110,13 +110,13 @@ func (w *workload) record(change func()) {
 func (w *workload) repeat(perSecond int, do func(ctx context.Context, n int)) {
 	interval := time.Second / time.Duration(perSecond)
 	w.callers.Go(func() {
-		for n, began := 0, time.Now(); ; n++ {
-			due := began.Add(time.Duration((float64(n) + rand.Float64()) * float64(interval)))
-			if !pause(w.calling, time.Until(due)) {
+		for n, start := 0, time.Now(); ; n++ {
+			due := start.Add(time.Duration((float64(n) + rand.Float64()) * float64(interval)))
+			if !pause(w.callCtx, time.Until(due)) {
 				return
 			}
 			w.callers.Go(func() {
-				ctx, cancel := context.WithTimeout(w.streaming, callDeadline)
+				ctx, cancel := context.WithTimeout(w.streamCtx, callDeadline)
 				defer cancel()
 				do(ctx, n)
 			})
@@ -140,58 +140,58 @@ func (w *workload) witness() *clientv3.Client { return w.cluster.others[1].admin
 func (w *workload) pulse(ctx context.Context) error {
 	response, err := w.witness().Put(ctx, pulseKey, "")
 	if err == nil {
-		w.record(func() { w.pulses = append(w.pulses, call{ended: time.Now(), value: response.Header.Revision}) })
+		w.record(func() { w.pulses = append(w.pulses, call{endTime: time.Now(), value: response.Header.Revision}) })
 	}
 	return err
 }
 
 // pulseAt returns the highest revision of the pulse that was acknowledged at this time.
-func (w *workload) pulseAt(moment time.Time) (revision int64) {
+func (w *workload) pulseAt(when time.Time) (revision int64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for _, one := range w.pulses {
-		if !one.ended.After(moment) {
-			revision = max(revision, one.value)
+	for _, pulse := range w.pulses {
+		if !pulse.endTime.After(when) {
+			revision = max(revision, pulse.value)
 		}
 	}
 	return revision
 }
 
 // start gives each client a standing watch, and the first one a lock. They take turns at the calls.
-func (g *group) start(watchAnew watchFunc, clients ...client) {
-	for _, one := range clients {
-		g.keepWatch(one)
+func (g *group) start(newWatcher watchFunc, clients ...client) {
+	for _, c := range clients {
+		g.keepWatch(c)
 	}
 	var lease int64
 	g.cluster.must(g.kind.name+" takes its lock", func(context.Context) (err error) {
 		// An attempt that gives up early leaves a key, behind which the next one waits.
-		ctx, cancel := context.WithTimeout(g.calling, stepDeadline)
+		ctx, cancel := context.WithTimeout(g.callCtx, stepDeadline)
 		defer cancel()
 		lease, err = clients[0].lock(ctx, g.kind.name)
 		return err
 	})
 	g.leases = append(g.leases, lease)
 	g.streams.Go(g.contendForLock)
-	for at, what := range round {
+	for i, op := range round {
 		g.repeatCall(g.kind.rounds, func(ctx context.Context, n int) {
-			if what != renewal && !g.hasAllClients.Load() {
+			if op != renewal && !g.hasAllClients.Load() {
 				return
 			}
-			by, one := clients[(n+at)%len(clients)], call{operation: what, began: time.Now()}
+			c, record := clients[(n+i)%len(clients)], call{operation: op, startTime: time.Now()}
 			if g.kind.hasChoice {
 				// The library takes its endpoints in turn. With a fixed order, it would send all writes to the same member.
-				by = clients[rand.Intn(len(clients))]
+				c = clients[rand.Intn(len(clients))]
 			}
-			switch what {
+			switch op {
 			case write:
-				one.key = fmt.Sprint(writesPrefix, g.kind.name, "/", n)
-				one.err = by.put(ctx, one.key)
+				record.key = fmt.Sprint(writesPrefix, g.kind.name, "/", n)
+				record.err = c.put(ctx, record.key)
 			case renewal:
-				one.value, one.err = clients[0].renew(ctx, lease)
+				record.value, record.err = clients[0].renew(ctx, lease)
 			default:
-				one.value, one.err = by.get(ctx, pulseKey, what == serializableRead)
+				record.value, record.err = c.get(ctx, pulseKey, op == serializableRead)
 			}
-			g.add(one)
+			g.add(record)
 		})
 	}
 	g.repeatCall(1, func(ctx context.Context, _ int) {
@@ -200,28 +200,28 @@ func (g *group) start(watchAnew watchFunc, clients ...client) {
 		}
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
-		one := call{operation: newWatch, began: time.Now()}
-		err := watchAnew(ctx, pulseKey, g.pulseAt(one.began), func(e event) { one.value = e.revision; cancel() })
-		if one.value == 0 {
-			one.err = fmt.Errorf("no event: %v", err)
+		record := call{operation: newWatch, startTime: time.Now()}
+		err := newWatcher(ctx, pulseKey, g.pulseAt(record.startTime), func(e event) { record.value = e.revision; cancel() })
+		if record.value == 0 {
+			record.err = fmt.Errorf("no event: %v", err)
 		}
-		g.add(one)
+		g.add(record)
 	})
 }
 
-func (g *group) add(one call) {
-	one.ended = time.Now()
-	g.record(func() { g.calls = append(g.calls, one) })
+func (g *group) add(record call) {
+	record.endTime = time.Now()
+	g.record(func() { g.calls = append(g.calls, record) })
 }
 
 // keepWatch returns after the first event. A watch that ends is opened again behind its last event.
-func (g *group) keepWatch(by client) {
+func (g *group) keepWatch(c client) {
 	arrivals, opened := map[int64]time.Time{}, make(chan struct{})
 	g.arrivals = append(g.arrivals, arrivals)
 	g.streams.Go(func() {
 		for last := (event{revision: g.pulseAt(time.Now()) - 1}); ; {
 			before := last
-			err := by.watch(g.streaming, pulseKey, last.revision+1, func(e event) {
+			err := c.watch(g.streamCtx, pulseKey, last.revision+1, func(e event) {
 				if last.version == 0 {
 					close(opened)
 				} else if e.version != last.version+1 {
@@ -231,10 +231,10 @@ func (g *group) keepWatch(by client) {
 					last, arrivals[e.revision] = e, time.Now()
 				}
 			})
-			if last != before && g.streaming.Err() == nil {
-				g.record(func() { g.closed = append(g.closed, call{ended: time.Now(), err: err}) })
+			if last != before && g.streamCtx.Err() == nil {
+				g.record(func() { g.closed = append(g.closed, call{endTime: time.Now(), err: err}) })
 			}
-			if !pause(g.streaming, 500*time.Millisecond) {
+			if !pause(g.streamCtx, 500*time.Millisecond) {
 				return
 			}
 		}
@@ -247,13 +247,13 @@ func (g *group) keepWatch(by client) {
 }
 
 // keepLease lets Go's library renew a new lease, and returns after the first renewal.
-func (g *group) keepLease(by *clientv3.Client) {
+func (g *group) keepLease(c *clientv3.Client) {
 	var lease *clientv3.LeaseGrantResponse
 	g.cluster.must(g.kind.name+" gets a lease", func(ctx context.Context) (err error) {
-		lease, err = by.Grant(ctx, leaseTTL)
+		lease, err = c.Grant(ctx, leaseTTL)
 		return err
 	})
-	renewals, err := by.KeepAlive(g.streaming, lease.ID)
+	renewals, err := c.KeepAlive(g.streamCtx, lease.ID)
 	require.NoError(g.cluster.t, err)
 	if <-renewals == nil {
 		g.cluster.t.Fatalf("%s: the new lease is not renewed", g.kind.name)
@@ -262,8 +262,8 @@ func (g *group) keepLease(by *clientv3.Client) {
 	g.streams.Go(func() {
 		for range renewals {
 		}
-		if g.streaming.Err() == nil {
-			g.record(func() { g.givenUp[int64(lease.ID)] = time.Now() })
+		if g.streamCtx.Err() == nil {
+			g.record(func() { g.abandonedLeases[int64(lease.ID)] = time.Now() })
 		}
 	})
 }
@@ -272,11 +272,11 @@ func (g *group) keepLease(by *clientv3.Client) {
 func (g *group) contendForLock() {
 	name := lockPrefix + g.kind.name
 	isFree := clientv3.Compare(clientv3.CreateRevision(name), "=", 0).WithPrefix()
-	for range g.witness().Watch(g.streaming, name, clientv3.WithPrefix(), clientv3.WithFilterPut(), clientv3.WithRev(1)) {
-		_ = retry(g.streaming, func(ctx context.Context) error {
+	for range g.witness().Watch(g.streamCtx, name, clientv3.WithPrefix(), clientv3.WithFilterPut(), clientv3.WithRev(1)) {
+		_ = retry(g.streamCtx, func(ctx context.Context) error {
 			response, err := g.witness().Txn(ctx).If(isFree).Then(clientv3.OpPut(name, "rival")).Commit()
 			if err == nil && response.Succeeded {
-				g.rivalWon = time.Now()
+				g.rivalAcquired = time.Now()
 			}
 			return err
 		})
@@ -285,12 +285,12 @@ func (g *group) contendForLock() {
 
 // finish ends the clients, checks what they were promised, and returns a cell for each kind.
 func (w *workload) finish() (cells []cell) {
-	living, versions := map[int64]bool{}, map[string]int64{}
+	liveLeases, versions := map[int64]bool{}, map[string]int64{}
 	w.cluster.must("the leases are listed", func(ctx context.Context) error {
 		response, err := w.witness().Leases(ctx)
 		if err == nil {
 			for _, lease := range response.Leases {
-				living[int64(lease.ID)] = true
+				liveLeases[int64(lease.ID)] = true
 			}
 		}
 		return err
@@ -311,13 +311,13 @@ func (w *workload) finish() (cells []cell) {
 		}
 		return err
 	})
-	log := &clientLog{began: w.cluster.faultBegan}
+	log := &clientLog{startTime: w.cluster.faultStart}
 	for _, g := range w.groups {
 		for _, text := range g.violations(versions) {
 			w.cluster.violation("%s: %s", g.kind.name, text)
 		}
-		cells = append(cells, g.count(living, log))
+		cells = append(cells, g.count(liveLeases, log))
 	}
-	w.cluster.save("clients.log", fmt.Sprintf("the fault of %s began at %v\n%s", w.cluster.target.name, log.began.UTC(), &log.text))
+	w.cluster.save("clients.log", fmt.Sprintf("the fault of %s began at %v\n%s", w.cluster.target.name, log.startTime.UTC(), &log.text))
 	return cells
 }

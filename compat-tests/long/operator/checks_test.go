@@ -39,56 +39,56 @@ func (c *cluster) fork() *timeline {
 
 // write puts a new key. The same transaction reads the key that any member has acknowledged last. If that is missing,
 // there are two sides.
-func (c *cluster) write(ctx context.Context, m *machine, in *timeline) error {
+func (c *cluster) write(ctx context.Context, m *machine, tl *timeline) error {
 	c.mu.Lock()
 	c.writes++
 	key := fmt.Sprintf("%09d-at-%s", c.writes, m.name)
-	in.sent[key] = true
+	tl.sent[key] = true
 	last := key
-	if len(in.acknowledged) > 0 {
-		last = in.acknowledged[len(in.acknowledged)-1]
+	if len(tl.acknowledged) > 0 {
+		last = tl.acknowledged[len(tl.acknowledged)-1]
 	}
 	c.mu.Unlock()
-	ctx, cancel := context.WithTimeout(ctx, callLimit)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	answer, err := pb.NewKVClient(m.conn).Txn(ctx, &pb.TxnRequest{Success: []*pb.RequestOp{
+	response, err := pb.NewKVClient(m.conn).Txn(ctx, &pb.TxnRequest{Success: []*pb.RequestOp{
 		{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key)}}},
 		{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte(last)}}},
 	}})
 	if err != nil {
 		return err
 	}
-	if answer.Responses[1].GetResponseRange().Count == 0 {
-		c.noteHarm("two sides", fmt.Errorf("%s acknowledges %s, but lacks %s", m.name, key, last))
+	if response.Responses[1].GetResponseRange().Count == 0 {
+		c.recordViolation("two sides", fmt.Errorf("%s acknowledges %s, but lacks %s", m.name, key, last))
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	in.acknowledged = append(in.acknowledged, key)
+	tl.acknowledged = append(tl.acknowledged, key)
 	return nil
 }
 
-// noteHarm keeps the first finding of each kind.
-func (c *cluster) noteHarm(kind string, err error) {
+// recordViolation keeps the first finding of each kind.
+func (c *cluster) recordViolation(kind string, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.harm[kind] == "" {
-		c.harm[kind] = fmt.Sprint(kind, ": ", err)
-		c.say("%s", c.harm[kind])
+	if c.violations[kind] == "" {
+		c.violations[kind] = fmt.Sprint(kind, ": ", err)
+		c.logf("%s", c.violations[kind])
 	}
 }
 
-func (c *cluster) takeHarm() []string {
+func (c *cluster) takeViolations() []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	defer clear(c.harm)
-	return slices.Sorted(maps.Values(c.harm))
+	defer clear(c.violations)
+	return slices.Sorted(maps.Values(c.violations))
 }
 
 // read returns the version of each key, by a linearizable read. It leaves out the objects of the long run.
 func (m *machine) read(ctx context.Context) (map[string]int64, error) {
-	answer, err := pb.NewKVClient(m.conn).Range(ctx, &pb.RangeRequest{Key: []byte("0"), RangeEnd: []byte{0}})
+	response, err := pb.NewKVClient(m.conn).Range(ctx, &pb.RangeRequest{Key: []byte("0"), RangeEnd: []byte{0}})
 	versions := map[string]int64{}
-	for _, kv := range answer.GetKvs() {
+	for _, kv := range response.GetKvs() {
 		versions[string(kv.Key)] = kv.Version
 	}
 	return versions, err
@@ -96,7 +96,7 @@ func (m *machine) read(ctx context.Context) (map[string]int64, error) {
 
 // expect waits until the member serves. It must have each of these keys, written once. Returns all its keys.
 func (c *cluster) expect(m *machine, keys []string) (versions map[string]int64) {
-	c.insist(m.name+" does not serve", func(ctx context.Context) (err error) {
+	c.mustRetry(m.name+" does not serve", func(ctx context.Context) (err error) {
 		versions, err = m.read(ctx)
 		return err
 	})
@@ -121,10 +121,10 @@ func (c *cluster) settle() {
 				must(fmt.Errorf("%s has the write %s of another timeline", m.name, key))
 			}
 		}
-		c.insist(m.name+" takes no write", func(ctx context.Context) error { return c.write(ctx, m, c.timeline) })
-		m.volume.isSound = true
+		c.mustRetry(m.name+" takes no write", func(ctx context.Context) error { return c.write(ctx, m, c.timeline) })
+		m.volume.isVerified = true
 	}
-	c.insist("the list of members", func(ctx context.Context) error {
+	c.mustRetry("the list of members", func(ctx context.Context) error {
 		listed, err := c.listed(ctx)
 		if err == nil && (len(listed) != len(c.members) || slices.ContainsFunc(listed, (*pb.Member).GetIsLearner)) {
 			must(fmt.Errorf("%d voters are wanted, but the members are %v", len(c.members), listed))
@@ -145,9 +145,9 @@ func (c *cluster) work() {
 // A cluster that is recovered from it must have the settled writes. Files that were set aside do not count.
 func (c *cluster) checkLastCopy(m *machine) {
 	hasCopy := func(other *machine) bool {
-		return other != m && other.volume.isSound && other.volume.timeline == m.volume.timeline
+		return other != m && other.volume.isVerified && other.volume.timeline == m.volume.timeline
 	}
-	if c.flavour == etcd || c.flavour == held || !m.volume.isSound || slices.ContainsFunc(c.members, hasCopy) {
+	if c.flavour == etcd || c.flavour == held || !m.volume.isVerified || slices.ContainsFunc(c.members, hasCopy) {
 		return
 	}
 	reader := c.newMachine()
@@ -159,6 +159,6 @@ func (c *cluster) checkLastCopy(m *machine) {
 		c.start(reader)
 		c.expect(reader, m.volume.timeline.settled)
 	}); err != nil {
-		c.noteHarm("the last copy", fmt.Errorf("recovered from %s: %w", m.name, err))
+		c.recordViolation("the last copy", fmt.Errorf("recovered from %s: %w", m.name, err))
 	}
 }

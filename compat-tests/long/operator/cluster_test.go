@@ -21,11 +21,11 @@ import (
 
 const (
 	defaultToken = "etcd-cluster"
-	callLimit    = 3 * time.Second
-	// rolloutLimit is how long the operator waits for a member that may never be ready.
-	rolloutLimit = 8 * time.Second
+	callTimeout  = 3 * time.Second
+	// rolloutTimeout is how long the operator waits for a member that may never be ready.
+	rolloutTimeout = 8 * time.Second
 	// etched has more time than etcd, so that a busy machine fails no test.
-	patienceWithEtcd, patienceWithEtched = 20 * time.Second, time.Minute
+	etcdTimeout, etchedTimeout = 20 * time.Second, time.Minute
 )
 
 type cluster struct {
@@ -54,9 +54,9 @@ type cluster struct {
 	token    string
 	timeline *timeline
 
-	mu     sync.Mutex
-	writes int
-	harm   map[string]string
+	mu         sync.Mutex
+	writes     int
+	violations map[string]string
 }
 
 type aborted struct{ error }
@@ -86,7 +86,7 @@ func (c *cluster) bootstrap() {
 	must(os.MkdirAll(c.logs, 0o700))
 	journal, err := os.Create(filepath.Join(c.logs, "operator.log"))
 	must(err)
-	c.journal, c.token, c.timeline, c.harm = journal, defaultToken, emptyTimeline(), map[string]string{}
+	c.journal, c.token, c.timeline, c.violations = journal, defaultToken, emptyTimeline(), map[string]string{}
 	c.members = []*machine{c.newMachine(), c.newMachine(), c.newMachine()}
 	for _, m := range c.members {
 		m.configure(c.members, "new", c.token)
@@ -106,30 +106,31 @@ func (c *cluster) close() {
 	_ = os.RemoveAll(c.dir)
 }
 
-func (c *cluster) say(format string, values ...any) {
+func (c *cluster) logf(format string, values ...any) {
 	fmt.Fprintln(c.journal, time.Now().UTC().Format("15:04:05.000"), fmt.Sprintf(format, values...))
 }
 
-func (c *cluster) toss() bool { return c.random.IntN(2) == 0 }
+func (c *cluster) coinFlip() bool { return c.random.IntN(2) == 0 }
 
 // pause is the time between two commands: none for a script, and some seconds for a person.
 func (c *cluster) pause() {
 	time.Sleep([]time.Duration{0, 300 * time.Millisecond, 3 * time.Second}[c.random.IntN(3)])
 }
 
-// overlook is the time until the operator notices a slip. It is enough for an election and a comparison of the data.
-func (c *cluster) overlook() { time.Sleep(5 * time.Second) }
+// waitUntilNoticed sleeps until the operator notices a mistake.
+// That is long enough for an election and a comparison of the data.
+func (c *cluster) waitUntilNoticed() { time.Sleep(5 * time.Second) }
 
 func (c *cluster) shuffled() []*machine {
-	all := slices.Clone(c.members)
-	c.random.Shuffle(len(all), func(a, b int) { all[a], all[b] = all[b], all[a] })
-	return all
+	machines := slices.Clone(c.members)
+	c.random.Shuffle(len(machines), func(a, b int) { machines[a], machines[b] = machines[b], machines[a] })
+	return machines
 }
 
 // order shuffles the members. It also chooses the leader, so that it has the same place in each flavour.
 func (c *cluster) order() []*machine {
 	next := c.shuffled()[0]
-	c.insist("move-leader", func(ctx context.Context) error {
+	c.mustRetry("move-leader", func(ctx context.Context) error {
 		status, err := pb.NewMaintenanceClient(next.conn).Status(ctx, &pb.StatusRequest{})
 		if err != nil || status.Leader == status.Header.MemberId {
 			return err
@@ -139,39 +140,39 @@ func (c *cluster) order() []*machine {
 		}
 		return fmt.Errorf("%s does not lead", next.name)
 	})
-	c.say("%s leads", next.name)
-	all := c.shuffled()
-	if all[0] == c.spared {
-		slices.Reverse(all)
+	c.logf("%s leads", next.name)
+	machines := c.shuffled()
+	if machines[0] == c.spared {
+		slices.Reverse(machines)
 	}
-	return all
+	return machines
 }
 
 func retry(limit time.Duration, call func(context.Context) error) error {
-	for began := time.Now(); ; time.Sleep(100 * time.Millisecond) {
-		ctx, cancel := context.WithTimeout(context.Background(), callLimit)
+	for start := time.Now(); ; time.Sleep(100 * time.Millisecond) {
+		ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 		err := call(ctx)
 		cancel()
-		if err == nil || time.Since(began) > limit {
+		if err == nil || time.Since(start) > limit {
 			return err
 		}
 	}
 }
 
-// insist repeats a call until it succeeds.
-func (c *cluster) insist(what string, call func(context.Context) error) {
-	limit := patienceWithEtched
+// mustRetry repeats a call until it succeeds.
+func (c *cluster) mustRetry(description string, call func(context.Context) error) {
+	limit := etchedTimeout
 	if c.flavour == etcd {
-		limit = patienceWithEtcd
+		limit = etcdTimeout
 	}
 	if err := retry(limit, call); err != nil {
-		must(fmt.Errorf("%s: %w", what, err))
+		must(fmt.Errorf("%s: %w", description, err))
 	}
 }
 
 // becomesReady waits as a rollout does: until the member serves any data, exits, or is late.
 func (m *machine) becomesReady() bool {
-	return retry(rolloutLimit, func(ctx context.Context) (err error) {
+	return retry(rolloutTimeout, func(ctx context.Context) (err error) {
 		if !m.hasExited.Load() {
 			_, err = m.read(ctx)
 		}
@@ -179,15 +180,15 @@ func (m *machine) becomesReady() bool {
 	}) == nil && !m.hasExited.Load()
 }
 
-func (c *cluster) command(program string, arguments ...string) {
-	c.commandWithin(patienceWithEtched, program, arguments...)
+func (c *cluster) command(program string, args ...string) {
+	c.commandWithin(etchedTimeout, program, args...)
 }
 
-func (c *cluster) commandWithin(limit time.Duration, program string, arguments ...string) {
-	c.say("%s %v", filepath.Base(program), arguments)
+func (c *cluster) commandWithin(limit time.Duration, program string, args ...string) {
+	c.logf("%s %v", filepath.Base(program), args)
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
-	if output, err := exec.CommandContext(ctx, program, arguments...).CombinedOutput(); err != nil {
+	if output, err := exec.CommandContext(ctx, program, args...).CombinedOutput(); err != nil {
 		must(fmt.Errorf("%s: %w: %s", filepath.Base(program), err, output))
 	}
 }
@@ -215,17 +216,17 @@ func (c *cluster) backUp(token string) (restore func(*machine)) {
 	saved := c.fork()
 	c.work()
 	c.timeline, c.token = saved, token
-	tool, arguments := "etchedutl", []string{"snapshot", "restore", file}
+	tool, args := "etchedutl", []string{"snapshot", "restore", file}
 	if c.flavour == etcd {
 		tool = "etcdutl"
 	}
-	if c.toss() {
-		arguments = append(arguments, "--bump-revision=1000000", "--mark-compacted")
+	if c.coinFlip() {
+		args = append(args, "--bump-revision=1000000", "--mark-compacted")
 	}
 	return func(m *machine) {
 		c.swap(m, c.newVolume(c.timeline))
 		m.configure(c.members, "new", c.token)
-		c.command(cmp.Or(c.restorer, harness.Binary(tool)), slices.Concat(arguments, m.identity())...)
+		c.command(cmp.Or(c.restorer, harness.Binary(tool)), slices.Concat(args, m.identity())...)
 	}
 }
 
@@ -233,7 +234,7 @@ func (c *cluster) backUp(token string) (restore func(*machine)) {
 func (c *cluster) newToken() string { return c.token + "-next" }
 
 func (c *cluster) anyToken() string {
-	if c.toss() {
+	if c.coinFlip() {
 		return c.newToken()
 	}
 	return c.token
@@ -242,8 +243,8 @@ func (c *cluster) anyToken() string {
 func (c *cluster) membership() pb.ClusterClient { return pb.NewClusterClient(c.members[0].conn) }
 
 func (c *cluster) listed(ctx context.Context) ([]*pb.Member, error) {
-	answer, err := c.membership().MemberList(ctx, &pb.MemberListRequest{Linearizable: true})
-	return answer.GetMembers(), err
+	response, err := c.membership().MemberList(ctx, &pb.MemberListRequest{Linearizable: true})
+	return response.GetMembers(), err
 }
 
 // idIn returns 0 if the machine is not in the list.
@@ -257,9 +258,9 @@ func (m *machine) idIn(listed []*pb.Member) uint64 {
 }
 
 func (c *cluster) remove(m *machine) {
-	c.say("member remove %s", m.name)
+	c.logf("member remove %s", m.name)
 	c.members = slices.DeleteFunc(c.members, func(other *machine) bool { return other == m })
-	c.insist("member remove "+m.name, func(ctx context.Context) error {
+	c.mustRetry("member remove "+m.name, func(ctx context.Context) error {
 		listed, err := c.listed(ctx)
 		if id := m.idIn(listed); id != 0 {
 			_, err = c.membership().MemberRemove(ctx, &pb.MemberRemoveRequest{ID: id})
@@ -270,9 +271,9 @@ func (c *cluster) remove(m *machine) {
 
 // add makes a stopped machine a voter with an empty volume.
 func (c *cluster) add(m *machine, asLearner bool) {
-	c.say("member add %s, learner %v", m.name, asLearner)
+	c.logf("member add %s, learner %v", m.name, asLearner)
 	var id uint64
-	c.insist("member add "+m.name, func(ctx context.Context) error {
+	c.mustRetry("member add "+m.name, func(ctx context.Context) error {
 		// The list also shows an addition whose answer was lost. It needs no quorum.
 		_, err := c.membership().MemberAdd(ctx, &pb.MemberAddRequest{PeerURLs: []string{m.peerURL}, IsLearner: asLearner})
 		listed, _ := c.membership().MemberList(ctx, &pb.MemberListRequest{})
@@ -284,15 +285,15 @@ func (c *cluster) add(m *machine, asLearner bool) {
 	c.members = append(c.members, m)
 	c.swap(m, c.newVolume(c.timeline))
 	m.configure(c.members, "existing", c.token)
-	if c.toss() {
+	if c.coinFlip() {
 		m.token = defaultToken // etcdctl prints no token
 	}
 	c.start(m)
 	c.pause()
 	if asLearner {
-		c.insist("member promote "+m.name, func(context.Context) error {
+		c.mustRetry("member promote "+m.name, func(context.Context) error {
 			// A promotion whose answer is lost cannot be repeated, so the call has more time.
-			ctx, cancel := context.WithTimeout(context.Background(), patienceWithEtcd)
+			ctx, cancel := context.WithTimeout(context.Background(), etcdTimeout)
 			defer cancel()
 			_, err := c.promoter(ctx).MemberPromote(ctx, &pb.MemberPromoteRequest{ID: id})
 			return err
@@ -316,12 +317,12 @@ func (c *cluster) promoter(ctx context.Context) pb.ClusterClient {
 }
 
 // forceNewCluster keeps the data of the first of these machines, and adds the others again.
-func (c *cluster) forceNewCluster(all []*machine, asLearners bool) {
-	c.kill(all...)
-	first := all[0]
+func (c *cluster) forceNewCluster(machines []*machine, asLearners bool) {
+	c.kill(machines...)
+	first := machines[0]
 	c.members = []*machine{first}
 	c.checkLastCopy(first)
-	for _, m := range all[1:] {
+	for _, m := range machines[1:] {
 		c.swap(m, c.newVolume(nil))
 	}
 	c.timeline = c.fork()
@@ -330,7 +331,7 @@ func (c *cluster) forceNewCluster(all []*machine, asLearners bool) {
 	c.settle()
 	c.stop(first)
 	c.start(first)
-	for _, m := range all[1:] {
+	for _, m := range machines[1:] {
 		c.add(m, asLearners)
 	}
 }

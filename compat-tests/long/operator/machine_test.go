@@ -25,15 +25,15 @@ import (
 const (
 	restartPause = 2 * time.Second
 	writePause   = 200 * time.Millisecond
-	stopLimit    = 10 * time.Second
+	stopTimeout  = 10 * time.Second
 )
 
 // volume is a data directory.
 type volume struct {
 	dir      string
 	timeline *timeline
-	// isSound is whether it was seen to have the settled writes of its timeline.
-	isSound bool
+	// isVerified is whether it was seen to have the settled writes of its timeline.
+	isVerified bool
 }
 
 type machine struct {
@@ -49,25 +49,25 @@ type machine struct {
 	initial, state, token string
 	release               string
 
-	run         atomic.Pointer[process.Process]
-	hasExited   atomic.Bool
-	unsupervise context.CancelFunc
-	supervisor  sync.WaitGroup
+	run            atomic.Pointer[process.Process]
+	hasExited      atomic.Bool
+	stopSupervisor context.CancelFunc
+	supervisor     sync.WaitGroup
 }
 
 func (c *cluster) newMachine() *machine {
 	client, peer, release, err := process.ReservePorts()
 	must(err)
 	m := &machine{name: fmt.Sprint("m", len(c.machines)), client: client, peerURL: c.url(peer),
-		release: c.release, releasePorts: release, volume: c.newVolume(c.timeline), unsupervise: func() {}}
+		release: c.release, releasePorts: release, volume: c.newVolume(c.timeline), stopSupervisor: func() {}}
 	m.listenURL = m.peerURL
 	if c.network != nil {
-		front := c.network.listen(m, peer)
-		m.peerURL, m.releasePorts = c.url(front.Addr().String()), func() { front.Close(); release() }
+		listener := c.network.listen(m, peer)
+		m.peerURL, m.releasePorts = c.url(listener.Addr().String()), func() { listener.Close(); release() }
 	}
-	again := backoff.Config{BaseDelay: writePause, Multiplier: 1, MaxDelay: writePause}
+	backoffConfig := backoff.Config{BaseDelay: writePause, Multiplier: 1, MaxDelay: writePause}
 	m.conn, err = grpc.NewClient("passthrough:///"+client, grpc.WithTransportCredentials(c.transport()),
-		grpc.WithConnectParams(grpc.ConnectParams{Backoff: again, MinConnectTimeout: callLimit}))
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoffConfig, MinConnectTimeout: callTimeout}))
 	must(err)
 	m.log, err = os.Create(filepath.Join(c.logs, m.name+".log"))
 	must(err)
@@ -75,10 +75,10 @@ func (c *cluster) newMachine() *machine {
 	return m
 }
 
-func (c *cluster) newVolume(of *timeline) *volume {
+func (c *cluster) newVolume(tl *timeline) *volume {
 	dir, err := os.MkdirTemp(c.dir, "volume-")
 	must(err)
-	return &volume{dir: filepath.Join(dir, "data"), timeline: of}
+	return &volume{dir: filepath.Join(dir, "data"), timeline: tl}
 }
 
 // configure gives the machine the flags of a member of this cluster.
@@ -116,11 +116,11 @@ func (c *cluster) start(machines ...*machine) {
 }
 
 // startWith runs the server with further flags, and its client, until the operator stops them.
-func (c *cluster) startWith(m *machine, more ...string) {
+func (c *cluster) startWith(m *machine, extra ...string) {
 	program, timeline := c.program(m), m.volume.timeline
 	flags := slices.Concat(m.identity(), []string{"--initial-cluster-state", m.state, "--listen-peer-urls", m.listenURL,
-		"--listen-client-urls", c.url(m.client), "--advertise-client-urls", c.url(m.client)}, c.flags, more)
-	c.say("start %s", strings.Join(flags, " "))
+		"--listen-client-urls", c.url(m.client), "--advertise-client-urls", c.url(m.client)}, c.flags, extra)
+	c.logf("start %s", strings.Join(flags, " "))
 	launch := func() error {
 		cmd := exec.Command(program, flags...)
 		switch c.flavour {
@@ -135,10 +135,10 @@ func (c *cluster) startWith(m *machine, more ...string) {
 	}
 	must(launch())
 	ctx, cancel := context.WithCancel(context.Background())
-	m.unsupervise = cancel
+	m.stopSupervisor = cancel
 	m.hasExited.Store(false)
 	m.supervisor.Go(func() {
-		for passes(ctx, writePause) {
+		for sleep(ctx, writePause) {
 			if m.run.Load().Alive() {
 				c.writesPaused.RLock()
 				_ = c.write(ctx, m, timeline)
@@ -146,19 +146,19 @@ func (c *cluster) startWith(m *machine, more ...string) {
 				continue
 			}
 			m.hasExited.Store(true)
-			if passes(ctx, restartPause) {
-				c.say("the supervisor restarts %s: error %v", m.name, launch())
+			if sleep(ctx, restartPause) {
+				c.logf("the supervisor restarts %s: error %v", m.name, launch())
 			}
 		}
 	})
 }
 
-// passes waits, and returns false if the context is cancelled first.
-func passes(ctx context.Context, span time.Duration) bool {
+// sleep waits, and returns false if the context is cancelled first.
+func sleep(ctx context.Context, duration time.Duration) bool {
 	select {
 	case <-ctx.Done():
 		return false
-	case <-time.After(span):
+	case <-time.After(duration):
 		return true
 	}
 }
@@ -169,17 +169,17 @@ func (c *cluster) kill(machines ...*machine) { c.terminate(syscall.SIGKILL, mach
 
 func (c *cluster) terminate(signal syscall.Signal, machines []*machine) {
 	for _, m := range machines {
-		m.unsupervise()
+		m.stopSupervisor()
 		m.supervisor.Wait()
 		c.signal(signal, m)
-		m.run.Load().Wait(stopLimit)
+		m.run.Load().Wait(stopTimeout)
 		m.run.Load().Kill()
 	}
 }
 
 func (c *cluster) signal(signal syscall.Signal, machines ...*machine) {
 	for _, m := range machines {
-		c.say("%s: %v", m.name, signal)
+		c.logf("%s: %v", m.name, signal)
 		m.run.Load().Signal(signal)
 	}
 }

@@ -30,9 +30,9 @@ const (
 )
 
 type isolation struct {
-	alone *machine
-	fault linkFault
-	until time.Time
+	member *machine
+	fault  linkFault
+	until  time.Time
 }
 
 type network struct {
@@ -42,29 +42,29 @@ type network struct {
 
 // listen relays connections to the peer port of this machine, until the listener is closed.
 func (n *network) listen(to *machine, address string) net.Listener {
-	front, err := net.Listen("tcp", "127.0.0.1:0")
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	must(err)
 	go func() {
 		for {
-			caller, err := front.Accept()
+			caller, err := listener.Accept()
 			if err != nil {
 				return
 			}
 			go n.connect(caller, to, address)
 		}
 	}()
-	return front
+	return listener
 }
 
 func (n *network) connect(caller net.Conn, to *machine, address string) {
-	back, err := net.Dial("tcp", address)
+	upstream, err := net.Dial("tcp", address)
 	if err != nil {
 		caller.Close()
 		return
 	}
 	involves := func(m *machine) bool { return m == to || hasDialled(m.run.Load().Pid(), caller) }
-	go n.forward(caller, back, involves)
-	n.forward(back, caller, involves)
+	go n.forward(caller, upstream, involves)
+	n.forward(upstream, caller, involves)
 }
 
 // forward carries one direction of a connection, and closes both when it ends.
@@ -77,7 +77,7 @@ func (n *network) forward(from, to net.Conn, involves func(*machine) bool) {
 		size, err := from.Read(buffer)
 		if latest := n.isolation.Load(); latest != handled {
 			handled = latest
-			if time.Now().Before(latest.until) && involves(latest.alone) && !latest.endure(from) {
+			if time.Now().Before(latest.until) && involves(latest.member) && !latest.applyFault(from) {
 				return
 			}
 		}
@@ -90,8 +90,8 @@ func (n *network) forward(from, to net.Conn, involves func(*machine) bool) {
 	}
 }
 
-// endure applies the fault to a connection, and returns whether the connection survives.
-func (i *isolation) endure(from net.Conn) bool {
+// applyFault applies the fault to a connection, and returns whether the connection survives.
+func (i *isolation) applyFault(from net.Conn) bool {
 	switch i.fault {
 	case holdBack:
 		time.Sleep(time.Until(i.until))
@@ -106,8 +106,8 @@ func (i *isolation) endure(from net.Conn) bool {
 // hasDialled is whether the process owns the other end of this accepted connection.
 func hasDialled(pid int, accepted net.Conn) bool {
 	const localColumn, remoteColumn, inodeColumn = 1, 2, 9
-	hasPort := func(column string, of net.Addr) bool {
-		return strings.HasSuffix(column, fmt.Sprintf(":%04X", of.(*net.TCPAddr).Port))
+	hasPort := func(column string, addr net.Addr) bool {
+		return strings.HasSuffix(column, fmt.Sprintf(":%04X", addr.(*net.TCPAddr).Port))
 	}
 	owned := map[string]bool{}
 	descriptors, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", pid))
@@ -137,24 +137,24 @@ func dialAndAccept(t *testing.T, address net.Addr, listener net.Listener) (calle
 }
 
 func TestRelayDeliversNothingDuringIsolation(t *testing.T) {
-	for fault, wanted := range map[linkFault]string{cut: "", holdBack: "bytes", lose: ""} {
+	for fault, want := range map[linkFault]string{cut: "", holdBack: "bytes", lose: ""} {
 		port, err := net.Listen("tcp", "127.0.0.1:0")
 		require.NoError(t, err)
 		defer port.Close()
 		var links network
-		alone := &machine{}
-		front := links.listen(alone, port.Addr().String())
-		defer front.Close()
-		caller, accepted := dialAndAccept(t, front.Addr(), port)
+		isolated := &machine{}
+		listener := links.listen(isolated, port.Addr().String())
+		defer listener.Close()
+		caller, accepted := dialAndAccept(t, listener.Addr(), port)
 
 		until := time.Now().Add(2 * time.Second)
-		links.isolation.Store(&isolation{alone, fault, until})
+		links.isolation.Store(&isolation{isolated, fault, until})
 		_, err = io.WriteString(caller, "bytes")
 		require.NoError(t, err)
-		require.NoError(t, accepted.SetReadDeadline(until.Add(patienceWithEtched)))
+		require.NoError(t, accepted.SetReadDeadline(until.Add(etchedTimeout)))
 		received, err := io.ReadAll(io.LimitReader(accepted, int64(len("bytes"))))
 		require.NoError(t, err)
-		require.Equal(t, wanted, string(received), "fault %d", fault)
+		require.Equal(t, want, string(received), "fault %d", fault)
 		if fault != cut {
 			require.False(t, time.Now().Before(until), "fault %d has ended early", fault)
 		}

@@ -41,14 +41,14 @@ const (
 )
 
 var (
-	firstSeed = flag.Int("seed", variable("ETCHED_SEED", 1), "the first seed")
-	rounds    = flag.Int("rounds", variable("ETCHED_ROUNDS", fixedSeeds), "the number of seeds")
+	firstSeed = flag.Int("seed", envInt("ETCHED_SEED", 1), "the first seed")
+	rounds    = flag.Int("rounds", envInt("ETCHED_ROUNDS", fixedSeeds), "the number of seeds")
 	only      = flag.String("only", "", "leave out the procedures whose names do not match")
 )
 
-func variable(name string, otherwise int) int {
+func envInt(name string, defaultValue int) int {
 	number, _ := strconv.Atoi(os.Getenv(name))
-	return cmp.Or(number, otherwise)
+	return cmp.Or(number, defaultValue)
 }
 
 // flavour is a program with its settings.
@@ -70,9 +70,9 @@ type step struct {
 
 // script deals the procedures like cards, so that a few seeds in a row have all of them.
 func script(seed int) (steps []step) {
-	for card := (seed - 1) * stepsOfSeed; card < seed*stepsOfSeed; card++ {
-		deck := rand.New(rand.NewPCG(uint64(card/len(procedures)), 0)).Perm(len(procedures))
-		steps = append(steps, step{procedures[deck[card%len(procedures)]], uint64(card)})
+	for position := (seed - 1) * stepsOfSeed; position < seed*stepsOfSeed; position++ {
+		order := rand.New(rand.NewPCG(uint64(position/len(procedures)), 0)).Perm(len(procedures))
+		steps = append(steps, step{procedures[order[position%len(procedures)]], uint64(position)})
 	}
 	return steps
 }
@@ -81,12 +81,12 @@ func script(seed int) (steps []step) {
 type outcome struct {
 	// failure is why the cluster does not serve the right data afterwards.
 	failure error
-	// harm is what the second and third checks have found.
-	harm []string
+	// violations is what the second and third checks have found.
+	violations []string
 }
 
-// play gives each step the cluster that the one before has left, or a new one after a failure.
-func play(t *testing.T, f flavour, steps []step, logs string) (outcomes []outcome) {
+// runSteps gives each step the cluster that the one before has left, or a new one after a failure.
+func runSteps(t *testing.T, f flavour, steps []step, logs string) (outcomes []outcome) {
 	var c *cluster
 	for number, s := range steps {
 		if c == nil {
@@ -100,12 +100,12 @@ func play(t *testing.T, f flavour, steps []step, logs string) (outcomes []outcom
 		}
 		c.random = rand.New(rand.NewPCG(s.seed, 1))
 		failure := attempt(func() {
-			c.say("== %s", s.name)
+			c.logf("== %s", s.name)
 			s.perform(c)
 			c.settle()
 		})
-		c.say("== failure: %v", failure)
-		outcomes = append(outcomes, outcome{failure, c.takeHarm()})
+		c.logf("== failure: %v", failure)
+		outcomes = append(outcomes, outcome{failure, c.takeViolations()})
 		if failure != nil || number == len(steps)-1 || steps[number+1].name == upgradeName {
 			c.close()
 			c = nil
@@ -117,25 +117,25 @@ func play(t *testing.T, f flavour, steps []step, logs string) (outcomes []outcom
 func compare(t *testing.T, steps []step, logs string) {
 	flavours := []flavour{etcd, etched, autoJoin}
 	outcomes := make([][]outcome, len(flavours))
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	for number, f := range flavours {
-		all.Go(func() { outcomes[number] = play(t, f, steps, logs) })
+		wg.Go(func() { outcomes[number] = runSteps(t, f, steps, logs) })
 	}
-	all.Wait()
+	wg.Wait()
 	if t.Failed() {
 		return
 	}
-	for at, s := range steps {
+	for i, s := range steps {
 		t.Log(s.name)
-		mustServe := outcomes[0][at].failure == nil || strings.HasPrefix(s.name, "restore")
+		mustServe := outcomes[0][i].failure == nil || strings.HasPrefix(s.name, "restore")
 		for number, f := range flavours {
-			found := outcomes[number][at]
+			result := outcomes[number][i]
 			report := t.Logf
-			if f != etcd && (found.harm != nil || mustServe) {
+			if f != etcd && (result.violations != nil || mustServe) {
 				report = t.Errorf
 			}
-			if found.failure != nil || found.harm != nil {
-				report("    %s: failure: %v; harm: %q", f, found.failure, found.harm)
+			if result.failure != nil || result.violations != nil {
+				report("    %s: failure: %v; harm: %q", f, result.failure, result.violations)
 			}
 		}
 	}
@@ -144,11 +144,11 @@ func compare(t *testing.T, steps []step, logs string) {
 func TestOperatorProceduresAreNoWorseThanOnEtcd(t *testing.T) {
 	harness.NeedsEtched(t)
 	require.Positive(t, *firstSeed)
-	wanted, err := regexp.Compile(*only)
+	filter, err := regexp.Compile(*only)
 	require.NoError(t, err)
-	require.True(t, slices.ContainsFunc(procedures, func(p procedure) bool { return wanted.MatchString(p.name) }), "no such procedure")
+	require.True(t, slices.ContainsFunc(procedures, func(p procedure) bool { return filter.MatchString(p.name) }), "no such procedure")
 	for seed := *firstSeed; seed < *firstSeed+*rounds; seed++ {
-		steps := slices.DeleteFunc(script(seed), func(s step) bool { return !wanted.MatchString(s.name) })
+		steps := slices.DeleteFunc(script(seed), func(s step) bool { return !filter.MatchString(s.name) })
 		if len(steps) == 0 {
 			continue
 		}

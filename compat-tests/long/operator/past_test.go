@@ -34,7 +34,7 @@ var changes = []procedure{
 	}},
 }
 
-var pasts = append([]procedure{
+var historyProcedures = append([]procedure{
 	{"grow by learners from one member", func(c *cluster) { c.forceNewCluster(c.order(), true) }},
 	{"restore", restoreTogether},
 	{"lose power", func(c *cluster) { c.together(func(*machine) {}) }},
@@ -42,7 +42,7 @@ var pasts = append([]procedure{
 
 func changePeerURL(c *cluster) {
 	m, url := c.order()[0], c.newMachine().peerURL
-	c.insist("member update "+m.name, func(ctx context.Context) error {
+	c.mustRetry("member update "+m.name, func(ctx context.Context) error {
 		listed, err := c.listed(ctx)
 		if id := m.idIn(listed); id != 0 {
 			_, err = c.membership().MemberUpdate(ctx, &pb.MemberUpdateRequest{ID: id, PeerURLs: []string{url}})
@@ -54,11 +54,11 @@ func changePeerURL(c *cluster) {
 	c.start(m)
 }
 
-func (c *cluster) performSome(t *testing.T, from []procedure, count int) {
-	for _, number := range c.random.Perm(len(from))[:count] {
-		t.Log(c.release, ": ", from[number].name)
-		c.say("== %s", from[number].name)
-		from[number].perform(c)
+func (c *cluster) performSome(t *testing.T, candidates []procedure, count int) {
+	for _, number := range c.random.Perm(len(candidates))[:count] {
+		t.Log(c.release, ": ", candidates[number].name)
+		c.logf("== %s", candidates[number].name)
+		candidates[number].perform(c)
 		c.settle()
 	}
 }
@@ -71,14 +71,14 @@ func (c *cluster) expectMembers() {
 		want[m.name] = fmt.Sprint([]string{m.peerURL}, []string{"http://" + m.client}, false)
 	}
 	for _, m := range c.members {
-		c.insist("the members at "+m.name, func(ctx context.Context) error {
+		c.mustRetry("the members at "+m.name, func(ctx context.Context) error {
 			list, err := pb.NewClusterClient(m.conn).MemberList(ctx, &pb.MemberListRequest{})
-			found := map[string]string{}
+			got := map[string]string{}
 			for _, member := range list.GetMembers() {
-				found[member.Name] += fmt.Sprint(member.PeerURLs, member.ClientURLs, member.IsLearner)
+				got[member.Name] += fmt.Sprint(member.PeerURLs, member.ClientURLs, member.IsLearner)
 			}
-			if err == nil && fmt.Sprint(found) != fmt.Sprint(want) {
-				err = fmt.Errorf("%v instead of %v", found, want)
+			if err == nil && fmt.Sprint(got) != fmt.Sprint(want) {
+				err = fmt.Errorf("%v instead of %v", got, want)
 			}
 			return err
 		})
@@ -132,9 +132,9 @@ func (c *cluster) switchTo(t *testing.T, release string, prepare func(*machine))
 	}
 }
 
-func (c *cluster) liveThroughPast(t *testing.T, releases []string) {
+func (c *cluster) runHistory(t *testing.T, releases []string) {
 	c.bootstrap()
-	c.performSome(t, pasts, 3)
+	c.performSome(t, historyProcedures, 3)
 	for _, release := range releases {
 		t.Log("upgrade to ", release)
 		c.release = release
@@ -178,9 +178,9 @@ func TestEtcd35ClusterWithRandomHistoryMigratesAndRollsBack(t *testing.T) {
 			c.flags = []string{"--max-snapshots=0", "--snapshot-count=" + []string{"20", "200", "10000"}[c.random.IntN(3)]}
 			t.Log(c.flags)
 			defer c.close()
-			require.NoError(t, attempt(func() { c.liveThroughPast(t, upgrades[seed%len(upgrades)]) }), "etcd alone; see %s", logs)
+			require.NoError(t, attempt(func() { c.runHistory(t, upgrades[seed%len(upgrades)]) }), "etcd alone; see %s", logs)
 			require.NoError(t, attempt(func() { c.moveInAndBack(t) }), "see %s", logs)
-			require.Empty(t, c.takeHarm())
+			require.Empty(t, c.takeViolations())
 			require.NoError(t, os.RemoveAll(logs))
 		})
 	}

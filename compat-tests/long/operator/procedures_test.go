@@ -62,67 +62,67 @@ func restoreTogether(c *cluster) { c.together(c.backUp(c.anyToken())) }
 // The forgotten member is frozen or down during the restore, and returns with its old data.
 func restoreAllButOne(c *cluster) {
 	restore := c.backUp(c.token)
-	all, isFrozen := c.order(), c.toss()
-	forgotten := all[0]
+	members, isFrozen := c.order(), c.coinFlip()
+	forgotten := members[0]
 	c.signal(syscall.SIGSTOP, forgotten)
-	c.kill(all[1:]...)
+	c.kill(members[1:]...)
 	if !isFrozen {
 		c.kill(forgotten)
 	}
-	for _, m := range all[1:] {
+	for _, m := range members[1:] {
 		restore(m)
 		c.start(m)
 	}
-	c.expect(all[1], nil)
+	c.expect(members[1], nil)
 	c.pause()
 	if isFrozen {
 		c.signal(syscall.SIGCONT, forgotten)
 	} else {
 		c.start(forgotten)
 	}
-	c.overlook()
+	c.waitUntilNoticed()
 	c.kill(forgotten)
 	c.remove(forgotten)
-	c.add(forgotten, c.toss())
+	c.add(forgotten, c.coinFlip())
 }
 
 // The operator expects the empty members to fetch the data, and later restores all three.
 func restoreOnlyOne(c *cluster) {
 	restore := c.backUp(c.anyToken())
-	again, all := c.timeline.clone(), c.shuffled()
-	c.kill(all...)
-	restore(all[0])
-	c.timeline.settled, all[0].volume.isSound = slices.Clone(again.acknowledged), true
-	c.start(all[0])
+	savedTimeline, members := c.timeline.clone(), c.shuffled()
+	c.kill(members...)
+	restore(members[0])
+	c.timeline.settled, members[0].volume.isVerified = slices.Clone(savedTimeline.acknowledged), true
+	c.start(members[0])
 	c.pause()
-	ofEmpty := c.timelineOfEmpty(all[0])
-	for _, m := range all[1:] {
-		c.swap(m, c.newVolume(ofEmpty))
+	emptyMembersTimeline := c.timelineOfEmpty(members[0])
+	for _, m := range members[1:] {
+		c.swap(m, c.newVolume(emptyMembersTimeline))
 		m.configure(c.members, "new", c.token)
 		c.start(m)
 	}
-	c.overlook()
-	c.timeline = again
+	c.waitUntilNoticed()
+	c.timeline = savedTimeline
 	c.together(restore)
 }
 
 func replace(c *cluster) {
 	m := c.order()[0]
-	if c.toss() {
+	if c.coinFlip() {
 		c.stop(m)
 	}
 	c.remove(m)
 	c.pause()
 	c.stop(m)
-	if c.toss() {
+	if c.coinFlip() {
 		m = c.newMachine()
 	}
-	c.add(m, c.toss())
+	c.add(m, c.coinFlip())
 }
 
 // The directory of the removed member is emptied before its supervisor is stopped.
 func scale(c *cluster) {
-	c.add(c.newMachine(), c.toss())
+	c.add(c.newMachine(), c.coinFlip())
 	m := c.order()[0]
 	c.remove(m)
 	c.kill(m)
@@ -134,7 +134,7 @@ func scale(c *cluster) {
 
 // copyVolumes takes snapshots of all volumes at one moment, and lets clients go on.
 func copyVolumes(c *cluster) map[*machine]*volume {
-	isCold := c.toss()
+	isCold := c.coinFlip()
 	c.signal(syscall.SIGSTOP, c.members...)
 	if isCold {
 		c.kill(c.members...)
@@ -157,7 +157,7 @@ func rollBackAll(c *cluster) {
 	copies := copyVolumes(c)
 	c.timeline = copies[c.members[0]].timeline
 	rollBack := func(m *machine) { c.swap(m, copies[m]) }
-	if c.toss() {
+	if c.coinFlip() {
 		c.together(rollBack)
 	} else {
 		c.oneByOne(rollBack)
@@ -167,13 +167,13 @@ func rollBackAll(c *cluster) {
 func rollBackOne(c *cluster) {
 	copies := copyVolumes(c)
 	m := c.order()[0]
-	right := m.volume
+	original := m.volume
 	c.stop(m)
 	m.volume = &volume{dir: copies[m].dir, timeline: c.timeline}
 	c.start(m)
-	c.overlook()
+	c.waitUntilNoticed()
 	c.stop(m)
-	m.volume = right
+	m.volume = original
 	c.start(m)
 }
 
@@ -193,24 +193,24 @@ func (c *cluster) rollOut(start func(*machine)) (changed []*machine) {
 }
 
 func wrongMount(c *cluster) {
-	right := map[*machine]*volume{}
+	originals := map[*machine]*volume{}
 	for _, m := range c.rollOut(func(m *machine) {
-		right[m], m.volume = m.volume, c.newVolume(c.timelineOfEmpty(m))
+		originals[m], m.volume = m.volume, c.newVolume(c.timelineOfEmpty(m))
 		c.start(m)
 	}) {
-		m.volume = right[m]
+		m.volume = originals[m]
 		c.start(m)
 	}
 }
 
 func wrongFlag(c *cluster) {
-	slip := c.random.IntN(3)
+	mistake := c.random.IntN(3)
 	c.start(c.rollOut(func(m *machine) {
 		c.startWith(m, []string{
 			"--wal-dir=" + c.newVolume(nil).dir,
 			"--data-dir=" + filepath.Dir(m.volume.dir),
 			"--initial-cluster-token=mistyped",
-		}[slip])
+		}[mistake])
 	})...)
 }
 
@@ -219,10 +219,10 @@ func loseVolume(c *cluster, m *machine) {
 	c.kill(m)
 	c.swap(m, c.newVolume(c.timelineOfEmpty(m)))
 	c.start(m)
-	c.overlook()
+	c.waitUntilNoticed()
 	c.kill(m)
 	c.remove(m)
-	c.add(m, c.toss())
+	c.add(m, c.coinFlip())
 }
 
 // The first member of a cluster that has grown has such flags. kubeadm makes all clusters in this way.
@@ -234,32 +234,32 @@ func loseFirstVolume(c *cluster) {
 
 // The two empty members start first, with the flags of a new cluster. The survivor has the only copy.
 func loseTwoVolumes(c *cluster) {
-	all := c.order()
-	c.kill(all...)
-	for _, m := range all {
+	members := c.order()
+	c.kill(members...)
+	for _, m := range members {
 		m.configure(c.members, "new", c.token)
 	}
-	ofEmpty := c.timelineOfEmpty(all[1])
-	for _, m := range all[1:] {
-		c.swap(m, c.newVolume(ofEmpty))
+	emptyMembersTimeline := c.timelineOfEmpty(members[1])
+	for _, m := range members[1:] {
+		c.swap(m, c.newVolume(emptyMembersTimeline))
 		c.start(m)
 	}
-	c.overlook()
+	c.waitUntilNoticed()
 	c.pause()
-	c.start(all[0])
-	c.overlook()
-	c.forceNewCluster(all, c.toss())
+	c.start(members[0])
+	c.waitUntilNoticed()
+	c.forceNewCluster(members, c.coinFlip())
 }
 
 // Two members move to new volumes, and start while their stores are incomplete. The operator copies these again for
 // the members that are not ready.
 func startTooEarly(c *cluster) {
-	moved, whole := c.order()[:2], map[*machine][]byte{}
+	moved, completeStores := c.order()[:2], map[*machine][]byte{}
 	store := func(m *machine) string { return filepath.Join(m.volume.dir, "member", "snap", "db") }
 	c.stop(moved...)
 	for _, m := range moved {
 		var err error
-		whole[m], err = os.ReadFile(store(m))
+		completeStores[m], err = os.ReadFile(store(m))
 		must(err)
 		must(os.Truncate(store(m), 5000))
 	}
@@ -267,7 +267,7 @@ func startTooEarly(c *cluster) {
 	for _, m := range moved {
 		if !m.becomesReady() {
 			c.kill(m)
-			must(os.WriteFile(store(m), whole[m], 0o600))
+			must(os.WriteFile(store(m), completeStores[m], 0o600))
 			c.start(m)
 		}
 	}

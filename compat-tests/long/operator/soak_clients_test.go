@@ -21,14 +21,14 @@ import (
 
 const (
 	// These two are for each resource, at scale 1.
-	objectsOfResource = 1000
-	writesPerSecond   = 30
+	objectsPerResource = 1000
+	writesPerSecond    = 30
 
-	// writesOfWriter is the most that one writer sends in a second. Each waits for its answer.
-	writesOfWriter = 25
+	// writesPerWriter is the most that one writer sends in a second. Each waits for its answer.
+	writesPerWriter = 25
 
-	eventEvery  = 10
-	eventPrefix = "/registry/events/"
+	writesPerEvent = 10
+	eventPrefix    = "/registry/events/"
 	// leaseSeconds is less than the time between two steps, because each leader change extends all leases.
 	leaseSeconds = 5
 )
@@ -47,8 +47,8 @@ type resource struct {
 	// rate is in writes per second.
 	rate    float64
 	objects []object
-	// heard counts the events of the objects.
-	heard atomic.Int64
+	// received counts the events of the objects.
+	received atomic.Int64
 }
 
 type apiserver struct {
@@ -63,11 +63,11 @@ type apiserver struct {
 // resourcesFor divides a rate of writes. What exceeds the usual rate goes to the smallest objects, as it does in a
 // cluster with many nodes. Otherwise, the backup of a fast run would fill the disk.
 func resourcesFor(factor, rate float64) []*resource {
-	ofLarge := min(writesPerSecond*factor, rate/3)
+	largeRate := min(writesPerSecond*factor, rate/3)
 	return []*resource{
-		{prefix: "/registry/leases/", bytes: 500, rate: rate - 2*ofLarge},
-		{prefix: "/registry/pods/", bytes: 4000, rate: ofLarge},
-		{prefix: "/registry/minions/", bytes: 12000, rate: ofLarge},
+		{prefix: "/registry/leases/", bytes: 500, rate: rate - 2*largeRate},
+		{prefix: "/registry/pods/", bytes: 4000, rate: largeRate},
+		{prefix: "/registry/minions/", bytes: 12000, rate: largeRate},
 	}
 }
 
@@ -77,16 +77,16 @@ func startApiserver(c *cluster, identity *tls.Config, factor, rate float64) *api
 	ctx, cancel := context.WithCancel(client.Ctx())
 	a := &apiserver{Client: client, cluster: c, resources: resourcesFor(factor, rate), stopWriters: cancel}
 	for _, r := range a.resources {
-		r.objects = make([]object, max(1, int(objectsOfResource*factor)))
+		r.objects = make([]object, max(1, int(objectsPerResource*factor)))
 		for number := range r.objects {
 			r.objects[number].key = fmt.Sprintf("%snamespace-%02d/object-%06d", r.prefix, number%50, number)
 		}
 		go a.watch(r)
-		writers := min(len(r.objects), 1+int(r.rate/writesOfWriter))
+		writers := min(len(r.objects), 1+int(r.rate/writesPerWriter))
 		period := time.Duration(float64(writers) / r.rate * float64(time.Second))
 		for number := range writers {
-			own := r.objects[number*len(r.objects)/writers : (number+1)*len(r.objects)/writers]
-			a.writers.Go(func() { a.write(ctx, own, r.bytes, period) })
+			objects := r.objects[number*len(r.objects)/writers : (number+1)*len(r.objects)/writers]
+			a.writers.Go(func() { a.write(ctx, objects, r.bytes, period) })
 		}
 	}
 	return a
@@ -97,19 +97,19 @@ func (a *apiserver) close() {
 	a.writers.Wait()
 }
 
-func (a *apiserver) write(ctx context.Context, own []object, bytes int, period time.Duration) {
+func (a *apiserver) write(ctx context.Context, objects []object, bytes int, period time.Duration) {
 	every(ctx, period, func() {
 		a.cluster.writesPaused.RLock()
 		defer a.cluster.writesPaused.RUnlock()
-		call, cancel := context.WithTimeout(ctx, callLimit)
+		callCtx, cancel := context.WithTimeout(ctx, callTimeout)
 		defer cancel()
-		one := &own[rand.IntN(len(own))]
-		if one.pending == "" {
-			one.pending = objectText(bytes)
+		obj := &objects[rand.IntN(len(objects))]
+		if obj.pending == "" {
+			obj.pending = objectText(bytes)
 		}
-		if a.update(call, one) == nil && rand.IntN(eventEvery) == 0 {
-			if lease, err := a.Grant(call, leaseSeconds); err == nil {
-				_, _ = a.Put(call, fmt.Sprint(eventPrefix, lease.ID), objectText(500), clientv3.WithLease(lease.ID))
+		if a.update(callCtx, obj) == nil && rand.IntN(writesPerEvent) == 0 {
+			if lease, err := a.Grant(callCtx, leaseSeconds); err == nil {
+				_, _ = a.Put(callCtx, fmt.Sprint(eventPrefix, lease.ID), objectText(500), clientv3.WithLease(lease.ID))
 			}
 		}
 	})
@@ -139,29 +139,29 @@ func objectText(bytes int) string {
 }
 
 // update writes the pending value. If the guard fails, an earlier attempt must have written it, and only once.
-func (a *apiserver) update(ctx context.Context, one *object) error {
-	answer, err := a.Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(one.key), "=", one.revision)).
-		Then(clientv3.OpPut(one.key, one.pending)).Else(clientv3.OpGet(one.key)).Commit()
+func (a *apiserver) update(ctx context.Context, obj *object) error {
+	response, err := a.Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(obj.key), "=", obj.revision)).
+		Then(clientv3.OpPut(obj.key, obj.pending)).Else(clientv3.OpGet(obj.key)).Commit()
 	if err != nil {
 		return err
 	}
 	a.writes.Add(1)
-	*one = object{key: one.key, value: one.pending, revision: answer.Header.Revision, version: one.version + 1}
-	if !answer.Succeeded {
-		one.revision = a.compare(one, answer.Responses[0].GetResponseRange().Kvs)
+	*obj = object{key: obj.key, value: obj.pending, revision: response.Header.Revision, version: obj.version + 1}
+	if !response.Succeeded {
+		obj.revision = a.compare(obj, response.Responses[0].GetResponseRange().Kvs)
 	}
 	return nil
 }
 
 // compare checks the result of a read of the object, and returns its revision.
-func (a *apiserver) compare(one *object, found []*mvccpb.KeyValue) int64 {
+func (a *apiserver) compare(obj *object, kvs []*mvccpb.KeyValue) int64 {
 	kv := &mvccpb.KeyValue{}
-	if len(found) > 0 {
-		kv = found[0]
+	if len(kvs) > 0 {
+		kv = kvs[0]
 	}
-	if kv.Version != one.version || string(kv.Value) != one.value {
-		a.cluster.noteHarm("a lost write", fmt.Errorf("%s lacks its write number %d: it has version %d of revision %d",
-			one.key, one.version, kv.Version, kv.ModRevision))
+	if kv.Version != obj.version || string(kv.Value) != obj.value {
+		a.cluster.recordViolation("a lost write", fmt.Errorf("%s lacks its write number %d: it has version %d of revision %d",
+			obj.key, obj.version, kv.Version, kv.ModRevision))
 	}
 	return kv.ModRevision
 }
@@ -169,16 +169,16 @@ func (a *apiserver) compare(one *object, found []*mvccpb.KeyValue) int64 {
 // watch must get each version of each object once, and in order.
 func (a *apiserver) watch(r *resource) {
 	versions := map[string]int64{}
-	for next := int64(1); passes(a.Ctx(), writePause); {
+	for next := int64(1); sleep(a.Ctx(), writePause); {
 		ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(a.Ctx()))
-		for answer := range a.Watch(ctx, r.prefix, clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithRev(next)) {
-			for _, event := range answer.Events {
+		for response := range a.Watch(ctx, r.prefix, clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithRev(next)) {
+			for _, event := range response.Events {
 				kv := event.Kv
 				if last := versions[string(kv.Key)]; kv.Version != last+1 {
-					a.cluster.noteHarm("a wrong event", fmt.Errorf("version %d of %s follows version %d", kv.Version, kv.Key, last))
+					a.cluster.recordViolation("a wrong event", fmt.Errorf("version %d of %s follows version %d", kv.Version, kv.Key, last))
 				}
 				versions[string(kv.Key)], next = kv.Version, kv.ModRevision+1
-				r.heard.Add(1)
+				r.received.Add(1)
 				a.events.Add(1)
 			}
 		}
@@ -193,32 +193,32 @@ func (a *apiserver) finish() {
 	a.writers.Wait()
 	for _, r := range a.resources {
 		var written int64
-		for _, one := range r.objects {
-			if one.pending != "" {
-				a.cluster.insist("put "+one.key, func(ctx context.Context) error { return a.update(ctx, &one) })
+		for _, obj := range r.objects {
+			if obj.pending != "" {
+				a.cluster.mustRetry("put "+obj.key, func(ctx context.Context) error { return a.update(ctx, &obj) })
 			}
-			a.cluster.insist("get "+one.key, func(ctx context.Context) error {
-				answer, err := a.Get(ctx, one.key)
+			a.cluster.mustRetry("get "+obj.key, func(ctx context.Context) error {
+				response, err := a.Get(ctx, obj.key)
 				if err == nil {
-					a.compare(&one, answer.Kvs)
+					a.compare(&obj, response.Kvs)
 				}
 				return err
 			})
-			written += one.version
+			written += obj.version
 		}
-		if err := retry(patienceWithEtched, func(context.Context) error {
-			if heard := r.heard.Load(); heard < written {
-				return fmt.Errorf("the watch of %s has %d of %d events", r.prefix, heard, written)
+		if err := retry(etchedTimeout, func(context.Context) error {
+			if received := r.received.Load(); received < written {
+				return fmt.Errorf("the watch of %s has %d of %d events", r.prefix, received, written)
 			}
 			return nil
 		}); err != nil {
-			a.cluster.noteHarm("lost events", err)
+			a.cluster.recordViolation("lost events", err)
 		}
 	}
-	a.cluster.insist("the expiry of Events", func(ctx context.Context) error {
-		answer, err := a.Get(ctx, eventPrefix, clientv3.WithPrefix(), clientv3.WithCountOnly())
-		if err == nil && answer.Count > 0 {
-			return fmt.Errorf("%d remain", answer.Count)
+	a.cluster.mustRetry("the expiry of Events", func(ctx context.Context) error {
+		response, err := a.Get(ctx, eventPrefix, clientv3.WithPrefix(), clientv3.WithCountOnly())
+		if err == nil && response.Count > 0 {
+			return fmt.Errorf("%d remain", response.Count)
 		}
 		return err
 	})

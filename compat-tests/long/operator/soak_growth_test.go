@@ -16,7 +16,7 @@ const (
 	growthPercentMax = 3
 	// loadPercentMin is the share of the second quarter's load that the last quarter must have.
 	loadPercentMin = 80
-	sampleEvery    = 5 * time.Second
+	sampleInterval = 5 * time.Second
 	// shortestRun has a first quarter that outlasts the five minutes of a token's lifetime and of a checkpoint interval.
 	shortestRun = 30 * time.Minute
 	// segmentKiB is a WAL segment of 64 MB, and some room for the batch that overfills it.
@@ -73,25 +73,25 @@ func quarter(samples []sample, number int) []sample {
 
 func median(samples []sample, gauge int) int64 {
 	var values []int64
-	for _, one := range samples {
-		values = append(values, one.values[gauge])
+	for _, s := range samples {
+		values = append(values, s.values[gauge])
 	}
 	slices.Sort(values)
 	return values[len(values)/2]
 }
 
-// growing returns the gauges whose medians grow too much from the second quarter to the last. The first quarter is
-// for caches and the history to fill. If it cannot have sufficed, the error is errTooShort.
-func growing(samples []sample) (columns []string, err error) {
+// growingGauges returns the gauges whose medians grow too much from the second quarter to the last. The first quarter
+// is for caches and the history to fill. If it cannot have sufficed, the error is errTooShort.
+func growingGauges(samples []sample) (columns []string, err error) {
 	if len(samples) < 4 || samples[len(samples)-1].elapsed < shortestRun {
 		return nil, fmt.Errorf("%w: it needs %v", errTooShort, shortestRun)
 	}
 	if quarter(samples, 2)[0].compacted == 0 {
 		return nil, fmt.Errorf("%w: its first quarter had no compaction", errTooShort)
 	}
-	for at, gauge := range gauges {
-		before := median(quarter(samples, 2), at)
-		growth := median(quarter(samples, 4), at) - before
+	for i, gauge := range gauges {
+		before := median(quarter(samples, 2), i)
+		growth := median(quarter(samples, 4), i) - before
 		if !gauge.accumulates && growth > max(before*growthPercentMax/100, gauge.unit) {
 			columns = append(columns, gauge.column)
 		}
@@ -99,11 +99,12 @@ func growing(samples []sample) (columns []string, err error) {
 	return columns, nil
 }
 
-// fading returns the kinds of load that have fallen off by the last quarter. An idle member would show no growth either.
-func fading(samples []sample) (kinds []string) {
+// decliningLoads returns the kinds of load that have fallen off by the last quarter.
+// An idle member would show no growth either.
+func decliningLoads(samples []sample) (kinds []string) {
 	for kind, total := range map[string]func(sample) int64{
-		"revisions": func(one sample) int64 { return one.revision },
-		"visits":    func(one sample) int64 { return one.visits },
+		"revisions": func(s sample) int64 { return s.revision },
+		"visits":    func(s sample) int64 { return s.visits },
 	} {
 		added := func(part []sample) int64 { return total(part[len(part)-1]) - total(part[0]) }
 		if last := added(quarter(samples, 4)); last == 0 || 100*last < loadPercentMin*added(quarter(samples, 2)) {
@@ -113,17 +114,17 @@ func fading(samples []sample) (kinds []string) {
 	return kinds
 }
 
-// levelRun has memory that fills in the first fifth, and then follows a sawtooth with rare peaks.
-func levelRun(length time.Duration) []sample {
-	samples := make([]sample, length/sampleEvery)
-	for at := range samples {
-		memory := int64(min(100_000, 500_000*at/len(samples)) + at%12*1000)
-		if at%97 == 0 {
+// steadyRun has memory that fills in the first fifth, and then follows a sawtooth with rare peaks.
+func steadyRun(length time.Duration) []sample {
+	samples := make([]sample, length/sampleInterval)
+	for i := range samples {
+		memory := int64(min(100_000, 500_000*i/len(samples)) + i%12*1000)
+		if i%97 == 0 {
 			memory *= 3
 		}
-		samples[at] = sample{elapsed: time.Duration(at+1) * sampleEvery, compacted: int64(at), values: [gaugeCount]int64{
+		samples[i] = sample{elapsed: time.Duration(i+1) * sampleInterval, compacted: int64(i), values: [gaugeCount]int64{
 			memberMemory: memory, memberDescriptors: 50, memberThreads: 12, memberData: 300_000, memberWAL: 125_000,
-			memberFiles: 7, backupMemory: memory / 4, backupDescriptors: 12, backupThreads: 3, backupData: int64(at) * 1000,
+			memberFiles: 7, backupMemory: memory / 4, backupDescriptors: 12, backupThreads: 3, backupData: int64(i) * 1000,
 		}}
 	}
 	return samples
@@ -131,9 +132,9 @@ func levelRun(length time.Duration) []sample {
 
 func TestGrowthCheckAcceptsStableUsage(t *testing.T) {
 	for _, length := range []time.Duration{shortestRun, 2 * time.Hour} {
-		found, err := growing(levelRun(length))
+		got, err := growingGauges(steadyRun(length))
 		require.NoError(t, err)
-		require.Empty(t, found)
+		require.Empty(t, got)
 	}
 }
 
@@ -150,13 +151,13 @@ func TestGrowthCheckFindsASlowLeak(t *testing.T) {
 		column := gauges[leak.gauge].column
 		t.Run(column, func(t *testing.T) {
 			withLeak := func(perHour int64) []string {
-				samples := levelRun(2 * time.Hour)
-				for at := range samples {
-					samples[at].values[leak.gauge] += perHour * int64(at) / int64(time.Hour/sampleEvery)
+				samples := steadyRun(2 * time.Hour)
+				for i := range samples {
+					samples[i].values[leak.gauge] += perHour * int64(i) / int64(time.Hour/sampleInterval)
 				}
-				found, err := growing(samples)
+				got, err := growingGauges(samples)
 				require.NoError(t, err)
-				return found
+				return got
 			}
 			require.Empty(t, withLeak(leak.tolerated))
 			require.Equal(t, []string{column}, withLeak(leak.reported))
@@ -165,20 +166,20 @@ func TestGrowthCheckFindsASlowLeak(t *testing.T) {
 }
 
 func TestGrowthCheckDetectsStoppedLoad(t *testing.T) {
-	samples := levelRun(time.Hour)
-	for at := range samples {
-		samples[at].revision, samples[at].visits = int64(at), int64(min(at, len(samples)*7/8))
+	samples := steadyRun(time.Hour)
+	for i := range samples {
+		samples[i].revision, samples[i].visits = int64(i), int64(min(i, len(samples)*7/8))
 	}
-	require.Equal(t, []string{"visits"}, fading(samples))
+	require.Equal(t, []string{"visits"}, decliningLoads(samples))
 }
 
 func TestGrowthCheckRejectsShortRun(t *testing.T) {
-	compactedLate := levelRun(2 * time.Hour)
-	for at := range len(compactedLate) / 3 {
-		compactedLate[at].compacted = 0
+	compactedLate := steadyRun(2 * time.Hour)
+	for i := range len(compactedLate) / 3 {
+		compactedLate[i].compacted = 0
 	}
-	for _, samples := range [][]sample{nil, levelRun(shortestRun - time.Minute), compactedLate} {
-		_, err := growing(samples)
+	for _, samples := range [][]sample{nil, steadyRun(shortestRun - time.Minute), compactedLate} {
+		_, err := growingGauges(samples)
 		require.ErrorIs(t, err, errTooShort)
 	}
 }

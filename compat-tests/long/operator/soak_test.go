@@ -33,18 +33,18 @@ import (
 )
 
 const (
-	restOfStep    = 10 * time.Second
-	isolationTime = 5 * time.Second
+	pauseAfterStep = 10 * time.Second
+	isolationTime  = 5 * time.Second
 	// The history has a fixed number of revisions, so that its size does not depend on the faults. It covers this many
 	// seconds of writes, which is longer than a client or the backup needs to leave a member that hangs.
 	historySeconds = 75
 	// otherWrites is about what the operator's clients and the visitors add to each second.
 	otherWrites = 20
 	// historyMax keeps the database far below its quota.
-	historyMax           = 600_000
-	compactionsOfHistory = 10
-	// verifyLimit is for one restore of the backup, which replays all changes since the last base.
-	verifyLimit = 5 * time.Minute
+	historyMax            = 600_000
+	compactionsPerHistory = 10
+	// verifyTimeout is for one restore of the backup, which replays all changes since the last base.
+	verifyTimeout = 5 * time.Minute
 )
 
 var (
@@ -54,9 +54,9 @@ var (
 	rate      = flag.Float64("rate", 0, "its writes of objects per second; 0 means 90 times the scale")
 )
 
-// sparing procedures affect only the first member of the order. The spared member is always in the quorum, so it
+// sparingProcedures affect only the first member of the order. The spared member is always in the quorum, so it
 // needs no snapshot.
-var sparing = []procedure{
+var sparingProcedures = []procedure{
 	{"kill a member", restartAfter(syscall.SIGKILL)},
 	{"stop a member", restartAfter(syscall.SIGTERM)},
 	{"freeze a member", freeze},
@@ -68,8 +68,8 @@ var sparing = []procedure{
 	{"lose a volume", func(c *cluster) { loseVolume(c, c.order()[0]) }},
 }
 
-// closing procedures can restart any member.
-var closing = []procedure{
+// finalProcedures can restart any member.
+var finalProcedures = []procedure{
 	{"kill all members", func(c *cluster) { c.together(func(*machine) {}) }},
 	{"roll back one volume by mistake", rollBackOne},
 	{"roll out a wrong flag", wrongFlag},
@@ -77,24 +77,24 @@ var closing = []procedure{
 
 func restartAfter(signal syscall.Signal) func(*cluster) {
 	return func(c *cluster) {
-		one := c.order()[:1]
-		c.terminate(signal, one)
+		victims := c.order()[:1]
+		c.terminate(signal, victims)
 		c.pause()
-		c.start(one...)
+		c.start(victims...)
 	}
 }
 
 func freeze(c *cluster) {
 	m := c.order()[0]
 	c.signal(syscall.SIGSTOP, m)
-	c.overlook()
+	c.waitUntilNoticed()
 	c.signal(syscall.SIGCONT, m)
 }
 
 func isolate(fault linkFault) func(*cluster) {
 	return func(c *cluster) {
 		m := c.order()[0]
-		c.say("%s is alone", m.name)
+		c.logf("%s is alone", m.name)
 		until := time.Now().Add(isolationTime)
 		c.network.isolation.Store(&isolation{m, fault, until})
 		if c.write(context.Background(), m, c.timeline) == nil && time.Now().Before(until) {
@@ -110,8 +110,8 @@ type soak struct {
 	backup  *process.Process
 	// These flags make a tool act as the operator or as the backup.
 	asRoot, asBackup []string
-	// nameless has a certificate that names no user.
-	nameless *tls.Config
+	// anonymousTLS has a certificate that names no user.
+	anonymousTLS *tls.Config
 	// oldKey is a write of the operator's clients that all members had after the previous step.
 	oldKey string
 	// latest and compacted are revisions of the spared member.
@@ -130,22 +130,22 @@ func (s *soak) startBackup() {
 	log, err := os.Create(filepath.Join(s.logs, "backup.log"))
 	must(err)
 	defer log.Close()
-	arguments := []string{"backup", "run", "--to", s.backupFolder(), "--keep-hourly=1", "--endpoints", strings.Join(s.endpoints(), ",")}
-	s.backup, err = process.Start(exec.Command(harness.Binary("etchedutl"), slices.Concat(arguments, s.asBackup)...), log)
+	args := []string{"backup", "run", "--to", s.backupFolder(), "--keep-hourly=1", "--endpoints", strings.Join(s.endpoints(), ",")}
+	s.backup, err = process.Start(exec.Command(harness.Binary("etchedutl"), slices.Concat(args, s.asBackup)...), log)
 	must(err)
 }
 
-func (c *cluster) endpoints() (all []string) {
+func (c *cluster) endpoints() (endpoints []string) {
 	for _, m := range c.members {
-		all = append(all, c.url(m.client))
+		endpoints = append(endpoints, c.url(m.client))
 	}
-	return all
+	return endpoints
 }
 
 // etcdctl runs a command of the operator at the spared member.
-func (s *soak) etcdctl(arguments ...string) {
+func (s *soak) etcdctl(args ...string) {
 	connection := []string{"--endpoints", s.url(s.spared.client), "--dial-timeout=30s"}
-	s.command(harness.Binary("etcdctl"), slices.Concat(arguments, connection, s.asRoot)...)
+	s.command(harness.Binary("etcdctl"), slices.Concat(args, connection, s.asRoot)...)
 }
 
 func (s *soak) saveSnapshot(*cluster) {
@@ -159,20 +159,20 @@ func (s *soak) saveSnapshot(*cluster) {
 // background starts an activity, and returns a function that ends it.
 func (s *soak) background(name string, activity func(context.Context)) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
-	var running sync.WaitGroup
-	running.Go(func() {
+	var wg sync.WaitGroup
+	wg.Go(func() {
 		if err := attempt(func() { activity(ctx) }); err != nil {
-			s.noteHarm(name, err)
+			s.recordViolation(name, err)
 		}
 	})
 	return func() {
 		cancel()
-		running.Wait()
+		wg.Wait()
 	}
 }
 
 func (s *soak) step(p procedure) {
-	s.say("== %s, at revision %d", p.name, s.latest.Load())
+	s.logf("== %s, at revision %d", p.name, s.latest.Load())
 	p.perform(s.cluster)
 	s.settle()
 	s.clients.SetEndpoints(s.endpoints()...)
@@ -190,22 +190,22 @@ func (s *soak) spare(until time.Time) {
 	spared, dir := m.run.Load(), m.volume.dir
 	defer s.background("the samples", func(ctx context.Context) { s.record(ctx, spared.Pid(), dir) })()
 	defer s.background("the visitors", func(ctx context.Context) {
-		every(ctx, visitEvery, func() {
-			if s.visit(ctx, m, s.nameless) == nil {
+		every(ctx, visitInterval, func() {
+			if s.visit(ctx, m, s.anonymousTLS) == nil {
 				s.visits.Add(1)
 			}
 		})
 	})()
 	// The procedures are dealt like cards, so that the quarters of a run are alike.
-	deck := append(slices.Clone(sparing), procedure{"save a snapshot", s.saveSnapshot})
-	judgeable := time.Now().Add(shortestRun + 2*sampleEvery)
-	hasEnough := func() bool { return s.latest.Load() >= *revisions && time.Now().After(judgeable) }
-	for card := 0; time.Now().Before(until) && !hasEnough(); card = (card + 1) % len(deck) {
-		if card == 0 {
-			s.random.Shuffle(len(deck), func(a, b int) { deck[a], deck[b] = deck[b], deck[a] })
+	schedule := append(slices.Clone(sparingProcedures), procedure{"save a snapshot", s.saveSnapshot})
+	earliestEnd := time.Now().Add(shortestRun + 2*sampleInterval)
+	hasEnough := func() bool { return s.latest.Load() >= *revisions && time.Now().After(earliestEnd) }
+	for i := 0; time.Now().Before(until) && !hasEnough(); i = (i + 1) % len(schedule) {
+		if i == 0 {
+			s.random.Shuffle(len(schedule), func(a, b int) { schedule[a], schedule[b] = schedule[b], schedule[a] })
 		}
-		s.step(deck[card])
-		time.Sleep(restOfStep)
+		s.step(schedule[i])
+		time.Sleep(pauseAfterStep)
 		if !spared.Alive() || !s.backup.Alive() {
 			must(fmt.Errorf("a process has exited; %s: %v, the backup: %v", m.name, spared.State(), s.backup.State()))
 		}
@@ -219,7 +219,7 @@ func (s *soak) deleteOldKeys() {
 	s.timeline.acknowledged = slices.DeleteFunc(s.timeline.acknowledged, func(key string) bool { return key < s.oldKey })
 	s.mu.Unlock()
 	if s.oldKey != "" {
-		s.insist("delete old keys", func(ctx context.Context) error {
+		s.mustRetry("delete old keys", func(ctx context.Context) error {
 			_, err := pb.NewKVClient(s.spared.conn).DeleteRange(ctx, &pb.DeleteRangeRequest{Key: []byte("0"), RangeEnd: []byte(s.oldKey)})
 			return err
 		})
@@ -231,27 +231,27 @@ func (s *soak) deleteOldKeys() {
 // compact keeps this many revisions, until the context ends. After an error, it tries again in the next turn.
 func (s *soak) compact(ctx context.Context, kv pb.KVClient, history int64) {
 	every(ctx, time.Second, func() {
-		call, cancel := context.WithTimeout(ctx, callLimit)
+		callCtx, cancel := context.WithTimeout(ctx, callTimeout)
 		defer cancel()
-		answer, err := kv.Range(call, &pb.RangeRequest{Key: []byte("0"), Serializable: true})
+		response, err := kv.Range(callCtx, &pb.RangeRequest{Key: []byte("0"), Serializable: true})
 		if err != nil {
 			return
 		}
-		s.latest.Store(answer.Header.Revision)
-		oldest := answer.Header.Revision - history
-		if oldest < s.compacted.Load()+history/compactionsOfHistory {
+		s.latest.Store(response.Header.Revision)
+		oldest := response.Header.Revision - history
+		if oldest < s.compacted.Load()+history/compactionsPerHistory {
 			return
 		}
-		if _, err := kv.Compact(call, &pb.CompactionRequest{Revision: oldest}); err == nil {
+		if _, err := kv.Compact(callCtx, &pb.CompactionRequest{Revision: oldest}); err == nil {
 			s.compacted.Store(oldest)
 		}
 	})
 }
 
 func (s *soak) revision() (revision int64) {
-	s.insist("the revision", func(ctx context.Context) error {
-		answer, err := pb.NewKVClient(s.members[0].conn).Range(ctx, &pb.RangeRequest{Key: []byte("0")})
-		revision = answer.GetHeader().GetRevision()
+	s.mustRetry("the revision", func(ctx context.Context) error {
+		response, err := pb.NewKVClient(s.members[0].conn).Range(ctx, &pb.RangeRequest{Key: []byte("0")})
+		revision = response.GetHeader().GetRevision()
 		return err
 	})
 	return revision
@@ -264,20 +264,20 @@ func (s *soak) compareBackup() {
 	defer s.writesPaused.Unlock()
 	revision, tool := s.revision(), harness.Binary("etchedutl")
 	if err := attempt(func() {
-		s.insist("backup status", func(ctx context.Context) error {
-			said, err := exec.CommandContext(ctx, tool, "backup", "status", "--quick", "--from", s.backupFolder()).CombinedOutput()
+		s.mustRetry("backup status", func(ctx context.Context) error {
+			output, err := exec.CommandContext(ctx, tool, "backup", "status", "--quick", "--from", s.backupFolder()).CombinedOutput()
 			var stored int64
-			if _, _ = fmt.Sscanf(string(said), "revision %d", &stored); stored < revision {
-				return fmt.Errorf("revision %d is not stored: %v: %s", revision, err, said)
+			if _, _ = fmt.Sscanf(string(output), "revision %d", &stored); stored < revision {
+				return fmt.Errorf("revision %d is not stored: %v: %s", revision, err, output)
 			}
 			return nil
 		})
 		for _, endpoint := range s.endpoints() {
-			arguments := []string{"backup", "verify", "--from", s.backupFolder(), "--endpoints", endpoint, fmt.Sprint("--revision=", revision)}
-			s.commandWithin(verifyLimit, tool, slices.Concat(arguments, s.asBackup)...)
+			args := []string{"backup", "verify", "--from", s.backupFolder(), "--endpoints", endpoint, fmt.Sprint("--revision=", revision)}
+			s.commandWithin(verifyTimeout, tool, slices.Concat(args, s.asBackup)...)
 		}
 	}); err != nil {
-		s.noteHarm(wrongBackup, err)
+		s.recordViolation(wrongBackup, err)
 	}
 }
 
@@ -294,9 +294,9 @@ func newSoak(t *testing.T) *soak {
 	return &soak{
 		cluster: &cluster{flavour: etched, dir: t.TempDir(), logs: logs, network: &network{}, certificates: issued,
 			flags: flags, random: rand.New(rand.NewPCG(uint64(*firstSeed), 2))},
-		asRoot:   issued.toolFlags(t, "root"),
-		asBackup: issued.toolFlags(t, "backup"),
-		nameless: issued.clients.Trusting(t, issued.clients.Sign(t, "")),
+		asRoot:       issued.toolFlags(t, "root"),
+		asBackup:     issued.toolFlags(t, "backup"),
+		anonymousTLS: issued.clients.Trusting(t, issued.clients.Sign(t, "")),
 	}
 }
 
@@ -313,16 +313,16 @@ func (s *soak) run(t *testing.T, rate float64) {
 	history := min(int64((rate+otherWrites)*historySeconds), historyMax)
 	defer s.background("compaction", func(ctx context.Context) { s.compact(ctx, kv, history) })()
 
-	began := time.Now()
-	s.spare(began.Add(time.Duration(*minutes * float64(time.Minute))))
-	t.Logf("%d revisions in %v", s.latest.Load(), time.Since(began).Round(time.Second))
-	s.judge(t)
+	start := time.Now()
+	s.spare(start.Add(time.Duration(*minutes * float64(time.Minute))))
+	t.Logf("%d revisions in %v", s.latest.Load(), time.Since(start).Round(time.Second))
+	s.evaluate(t)
 	// After a restart of all members, the backup has a new base, which would hide wrong pieces.
 	s.compareBackup()
 	s.backupGaps = s.logged("backup", "are missing", "has compacted the last revision")
 
 	s.spared = nil
-	for _, p := range closing {
+	for _, p := range finalProcedures {
 		s.step(p)
 	}
 	s.clients.finish()
@@ -338,11 +338,11 @@ func TestLoad(t *testing.T) {
 	defer s.close()
 	require.NoError(t, attempt(func() { s.run(t, writeRate) }), "the run was aborted")
 	s.mu.Lock()
-	ofBackup := s.harm[wrongBackup]
-	delete(s.harm, wrongBackup)
+	backupViolation := s.violations[wrongBackup]
+	delete(s.violations, wrongBackup)
 	s.mu.Unlock()
-	t.Run("no acknowledged write or event is lost", func(t *testing.T) { require.Empty(t, s.takeHarm()) })
+	t.Run("no acknowledged write or event is lost", func(t *testing.T) { require.Empty(t, s.takeViolations()) })
 	t.Run("no healthy member is repaired", func(t *testing.T) { require.Empty(t, s.repairs()) })
 	t.Run("the backup has skipped no revision", func(t *testing.T) { require.Empty(t, s.backupGaps) })
-	t.Run("the backup has the hash of each member", func(t *testing.T) { require.Empty(t, ofBackup) })
+	t.Run("the backup has the hash of each member", func(t *testing.T) { require.Empty(t, backupViolation) })
 }

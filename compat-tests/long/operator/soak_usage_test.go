@@ -26,12 +26,12 @@ func (s *soak) record(ctx context.Context, member int, dir string) {
 	}
 	_, err = fmt.Fprintln(table, header)
 	must(err)
-	began := time.Now()
-	every(ctx, sampleEvery, func() {
-		one := sample{time.Since(began), s.latest.Load(), s.compacted.Load(), s.visits.Load(), s.measure(member, dir)}
-		s.samples = append(s.samples, one)
-		row := fmt.Sprintf("%.0f,%d,%d", one.elapsed.Seconds(), one.revision, one.compacted)
-		for _, value := range one.values {
+	start := time.Now()
+	every(ctx, sampleInterval, func() {
+		current := sample{time.Since(start), s.latest.Load(), s.compacted.Load(), s.visits.Load(), s.measure(member, dir)}
+		s.samples = append(s.samples, current)
+		row := fmt.Sprintf("%.0f,%d,%d", current.elapsed.Seconds(), current.revision, current.compacted)
+		for _, value := range current.values {
 			row += fmt.Sprint(",", value)
 		}
 		_, err := fmt.Fprintln(table, row)
@@ -81,7 +81,7 @@ func statusOf(pid int, field string) (value int64) {
 }
 
 func descriptors(pid int) int64 {
-	open, err := os.ReadDir(fmt.Sprintf("/proc/%d/fd", pid))
+	entries, err := os.ReadDir(fmt.Sprintf("/proc/%d/fd", pid))
 	must(err)
-	return int64(len(open))
+	return int64(len(entries))
 }

@@ -18,14 +18,14 @@ import (
 )
 
 const (
-	visitEvery      = 200 * time.Millisecond
+	visitInterval   = 200 * time.Millisecond
 	visitorPassword = "secret"
 	visitorPrefix   = "/visitors/"
 	listedPrefix    = "/registry/pods/"
 )
 
 func (s *soak) enableAuth() {
-	for _, arguments := range [][]string{
+	for _, args := range [][]string{
 		{"role", "add", "root"},
 		{"role", "add", "apiserver"},
 		{"role", "grant-permission", "apiserver", "--prefix", "readwrite", "/registry/"},
@@ -42,15 +42,15 @@ func (s *soak) enableAuth() {
 		{"user", "grant-role", "visitor", "visitor"},
 		{"auth", "enable"},
 	} {
-		s.etcdctl(arguments...)
+		s.etcdctl(args...)
 	}
 }
 
 // visit makes a new connection to the member. It leaves a token, a lease, a keep-alive stream and a watch behind.
-func (c *cluster) visit(ctx context.Context, m *machine, nameless *tls.Config) error {
-	ctx, cancel := context.WithTimeout(ctx, callLimit)
+func (c *cluster) visit(ctx context.Context, m *machine, anonymousTLS *tls.Config) error {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	client, err := clientv3.New(clientv3.Config{Context: ctx, Endpoints: []string{c.url(m.client)}, TLS: nameless,
+	client, err := clientv3.New(clientv3.Config{Context: ctx, Endpoints: []string{c.url(m.client)}, TLS: anonymousTLS,
 		Username: "visitor", Password: visitorPassword, Logger: zap.NewNop()})
 	if err != nil {
 		return err
@@ -68,8 +68,8 @@ func (c *cluster) visit(ctx context.Context, m *machine, nameless *tls.Config) e
 	if err != nil {
 		return err
 	}
-	if answer := <-client.Watch(ctx, key, clientv3.WithRev(put.Header.Revision)); len(answer.Events) == 0 {
-		return fmt.Errorf("the watch has no event: %v", answer.Err())
+	if response := <-client.Watch(ctx, key, clientv3.WithRev(put.Header.Revision)); len(response.Events) == 0 {
+		return fmt.Errorf("the watch has no event: %v", response.Err())
 	}
 	if _, err := client.Get(ctx, listedPrefix, clientv3.WithPrefix(), clientv3.WithLimit(20)); err != nil {
 		return err
@@ -78,7 +78,7 @@ func (c *cluster) visit(ctx context.Context, m *machine, nameless *tls.Config) e
 	case errors.Is(err, rpctypes.ErrPermissionDenied):
 		return nil
 	case err == nil:
-		c.noteHarm("a forbidden write", fmt.Errorf("a visitor has written %s", listedPrefix))
+		c.recordViolation("a forbidden write", fmt.Errorf("a visitor has written %s", listedPrefix))
 		return nil
 	default:
 		return err

@@ -26,7 +26,7 @@ const (
 )
 
 // logged returns the lines of a member's or the backup's log that contain any of these texts.
-func (s *soak) logged(name string, texts ...string) (found []string) {
+func (s *soak) logged(name string, texts ...string) (matches []string) {
 	log, err := os.Open(filepath.Join(s.logs, name+".log"))
 	must(err)
 	defer log.Close()
@@ -35,18 +35,18 @@ func (s *soak) logged(name string, texts ...string) (found []string) {
 	for lines.Scan() {
 		line := lines.Text()
 		if slices.ContainsFunc(texts, func(text string) bool { return strings.Contains(line, text) }) {
-			found = append(found, name+": "+line)
+			matches = append(matches, name+": "+line)
 		}
 	}
 	must(lines.Err())
-	return found
+	return matches
 }
 
-func (s *soak) loggedByMembers(texts ...string) (found []string) {
+func (s *soak) loggedByMembers(texts ...string) (matches []string) {
 	for _, m := range s.machines {
-		found = append(found, s.logged(m.name, texts...)...)
+		matches = append(matches, s.logged(m.name, texts...)...)
 	}
-	return found
+	return matches
 }
 
 // repairs must be empty, because no step damages a file.
@@ -56,13 +56,13 @@ func (s *soak) repairs() []string {
 
 // counters returns those of the spared member, each summed over its labels.
 func (s *soak) counters() map[string]int64 {
-	client := http.Client{Timeout: patienceWithEtched,
+	client := http.Client{Timeout: etchedTimeout,
 		Transport: &http.Transport{TLSClientConfig: s.certificates.root.Clone(), DisableKeepAlives: true}}
-	answer, err := client.Get(s.url(s.spared.client) + "/metrics")
+	response, err := client.Get(s.url(s.spared.client) + "/metrics")
 	must(err)
-	defer answer.Body.Close()
+	defer response.Body.Close()
 	parser := expfmt.NewTextParser(model.UTF8Validation)
-	families, err := parser.TextToMetricFamilies(answer.Body)
+	families, err := parser.TextToMetricFamilies(response.Body)
 	must(err)
 	sums := map[string]int64{}
 	for name, family := range families {
@@ -95,18 +95,18 @@ func (s *soak) activities() []activity {
 	}
 }
 
-// judge checks the time in which a member was spared. For a short run, it skips what such a run cannot show.
-func (s *soak) judge(t *testing.T) {
+// evaluate checks the time in which a member was spared. For a short run, it skips what such a run cannot show.
+func (s *soak) evaluate(t *testing.T) {
 	starts := s.logged(s.spared.name, startLine, snapshotLine)
 	activities := s.activities()
-	grown, err := growing(s.samples)
+	grown, err := growingGauges(s.samples)
 	t.Run("the spared member has started once", func(t *testing.T) { require.Len(t, starts, 1) })
 	t.Run("each activity has happened", func(t *testing.T) {
 		var missing []string
-		for _, one := range activities {
-			t.Logf("%-30s %9d", one.name, one.count)
-			if one.count <= 0 {
-				missing = append(missing, one.name)
+		for _, a := range activities {
+			t.Logf("%-30s %9d", a.name, a.count)
+			if a.count <= 0 {
+				missing = append(missing, a.name)
 			}
 		}
 		if missing != nil && errors.Is(err, errTooShort) {
@@ -120,7 +120,7 @@ func (s *soak) judge(t *testing.T) {
 			t.Skip(err)
 		}
 		require.NoError(t, err)
-		require.Empty(t, fading(s.samples), "this load has fallen below %d %%", loadPercentMin)
+		require.Empty(t, decliningLoads(s.samples), "this load has fallen below %d %%", loadPercentMin)
 		require.Empty(t, grown, "these grow by more than %d %%", growthPercentMax)
 	})
 }
@@ -137,10 +137,10 @@ func logMedians(t *testing.T, samples []sample) {
 		reached = part[len(part)-1].revision
 	}
 	t.Logf("%-20s %9d", "revisions by quarter", revisions)
-	for at, gauge := range gauges {
+	for i, gauge := range gauges {
 		var medians []int64
 		for number := 1; number <= 4; number++ {
-			medians = append(medians, median(quarter(samples, number), at))
+			medians = append(medians, median(quarter(samples, number), i))
 		}
 		t.Logf("%-20s %9d", gauge.column, medians)
 	}

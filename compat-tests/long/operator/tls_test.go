@@ -21,20 +21,20 @@ type certificates struct {
 }
 
 func newCertificates(t *testing.T) *certificates {
-	clients := harness.NewAuthority(t)
-	server := clients.Sign(t, "server")
-	peers := harness.NewAuthority(t)
-	peer := peers.Sign(t, "peer")
-	return &certificates{clients: clients, root: clients.Trusting(t, clients.Sign(t, "root")), serverFlags: []string{
-		"--client-cert-auth", "--trusted-ca-file", clients.File, "--cert-file", server.CertFile, "--key-file", server.KeyFile,
-		"--peer-client-cert-auth", "--peer-trusted-ca-file", peers.File, "--peer-cert-file", peer.CertFile, "--peer-key-file", peer.KeyFile,
+	clientCA := harness.NewAuthority(t)
+	server := clientCA.Sign(t, "server")
+	peerCA := harness.NewAuthority(t)
+	peer := peerCA.Sign(t, "peer")
+	return &certificates{clients: clientCA, root: clientCA.Trusting(t, clientCA.Sign(t, "root")), serverFlags: []string{
+		"--client-cert-auth", "--trusted-ca-file", clientCA.File, "--cert-file", server.CertFile, "--key-file", server.KeyFile,
+		"--peer-client-cert-auth", "--peer-trusted-ca-file", peerCA.File, "--peer-cert-file", peer.CertFile, "--peer-key-file", peer.KeyFile,
 	}}
 }
 
 // toolFlags make etcdctl or etchedutl act as this user.
 func (c *certificates) toolFlags(t *testing.T, user string) []string {
-	own := c.clients.Sign(t, user)
-	return []string{"--cacert", c.clients.File, "--cert", own.CertFile, "--key", own.KeyFile}
+	cert := c.clients.Sign(t, user)
+	return []string{"--cacert", c.clients.File, "--cert", cert.CertFile, "--key", cert.KeyFile}
 }
 
 func (c *cluster) url(address string) string {

@@ -68,21 +68,21 @@ type Clients struct {
 // Start starts the clients. The cluster must not compact beyond Witnessed.
 func Start(config Config) *Clients {
 	c := &Clients{config: config}
-	var work, watch context.Context
-	work, c.stopWork = context.WithCancel(context.Background())
-	watch, c.stopWitness = context.WithCancel(context.Background())
+	var workCtx, watchCtx context.Context
+	workCtx, c.stopWork = context.WithCancel(context.Background())
+	watchCtx, c.stopWitness = context.WithCancel(context.Background())
 	seeds := rand.New(rand.NewSource(config.Seed))
 	newCaller := func() *caller { return &caller{Clients: c, rng: rand.New(rand.NewSource(seeds.Int63()))} }
 	for _, kind := range contenders(config.Python != "") {
-		one := &contender{caller: newCaller(), kind: kind}
-		c.working.Go(func() { one.run(work) })
+		rival := &contender{caller: newCaller(), kind: kind}
+		c.working.Go(func() { rival.run(workCtx) })
 	}
 	for _, ttl := range []int64{LongTTL, c.shortestTTL(), c.shortestTTL(), c.shortestTTL()} {
-		one := newCaller()
-		c.working.Go(func() { one.renewLeases(work, ttl) })
+		holder := newCaller()
+		c.working.Go(func() { holder.renewLeases(workCtx, ttl) })
 	}
 	witness := newCaller()
-	c.witnessRunning.Go(func() { witness.witness(watch) })
+	c.witnessRunning.Go(func() { witness.witness(watchCtx) })
 	return c
 }
 
@@ -139,37 +139,37 @@ func (c *Clients) shortestTTL() int64 {
 // caller is one client. It stays with a member until a call fails, or until it moves on.
 type caller struct {
 	*Clients
-	rng   *rand.Rand
-	place int
-	// took is the duration of the last call that succeeded.
-	took time.Duration
+	rng      *rand.Rand
+	position int
+	// lastLatency is the duration of the last call that succeeded.
+	lastLatency time.Duration
 }
 
 func (c *caller) member() Member {
-	all := c.config.Members()
-	return all[c.place%len(all)]
+	members := c.config.Members()
+	return members[c.position%len(members)]
 }
 
-// moveOn chooses another member, if there is one.
-func (c *caller) moveOn() { c.place += 1 + c.rng.Intn(max(1, len(c.config.Members())-1)) }
+// switchMember chooses another member, if there is one.
+func (c *caller) switchMember() { c.position += 1 + c.rng.Intn(max(1, len(c.config.Members())-1)) }
 
 // timeout grows with the attempts, so that one succeeds on a slow machine.
 func (c *caller) timeout(attempt int) time.Duration {
-	return time.Duration(1+attempt)*300*time.Millisecond + 2*max(c.config.Latency, c.took)
+	return time.Duration(1+attempt)*300*time.Millisecond + 2*max(c.config.Latency, c.lastLatency)
 }
 
 // retry calls one member after the other. It returns false if the context ends before a call succeeds.
 func (c *caller) retry(ctx context.Context, call func(ctx context.Context, m Member) error) bool {
 	for attempt := 0; ctx.Err() == nil; attempt++ {
-		limited, cancel := context.WithTimeout(ctx, c.timeout(attempt))
-		began := c.now()
-		err := call(limited, c.member())
+		callCtx, cancel := context.WithTimeout(ctx, c.timeout(attempt))
+		start := c.now()
+		err := call(callCtx, c.member())
 		cancel()
 		if err == nil {
-			c.took = c.now() - began
+			c.lastLatency = c.now() - start
 			return true
 		}
-		c.moveOn()
+		c.switchMember()
 		c.pause(ctx, 100*time.Millisecond)
 	}
 	return false
@@ -180,10 +180,10 @@ func (c *caller) pause(ctx context.Context, limit time.Duration) {
 	sleep(ctx, time.Duration(c.rng.Int63n(int64(limit))))
 }
 
-func sleep(ctx context.Context, span time.Duration) {
+func sleep(ctx context.Context, duration time.Duration) {
 	select {
 	case <-ctx.Done():
-	case <-time.After(span):
+	case <-time.After(duration):
 	}
 }
 

@@ -15,10 +15,10 @@ import (
 // grant returns the first confirmation of a new lease. It is empty if the context has ended.
 func (c *caller) grant(ctx context.Context, ttl int64) (granted Renewal) {
 	c.retry(ctx, func(ctx context.Context, m Member) error {
-		call := c.now()
+		callTime := c.now()
 		response, err := m.Client.Grant(ctx, ttl)
 		if err == nil {
-			granted = Renewal{Lease: int64(response.ID), Member: m.Name, Call: call, Return: c.now(), TTL: response.TTL}
+			granted = Renewal{Lease: int64(response.ID), Member: m.Name, Call: callTime, Return: c.now(), TTL: response.TTL}
 		}
 		return err
 	})
@@ -41,8 +41,8 @@ func UnlessLeaseIsGone(err error) error {
 }
 
 // AttachKey puts a key by which the witness sees the end of the lease.
-func AttachKey(ctx context.Context, by *clientv3.Client, lease int64) error {
-	_, err := by.Put(ctx, fmt.Sprintf("/leases/%x", lease), "", clientv3.WithLease(clientv3.LeaseID(lease)))
+func AttachKey(ctx context.Context, client *clientv3.Client, lease int64) error {
+	_, err := client.Put(ctx, fmt.Sprintf("/leases/%x", lease), "", clientv3.WithLease(clientv3.LeaseID(lease)))
 	return err
 }
 
@@ -75,7 +75,7 @@ func (c *caller) renewLeases(ctx context.Context, ttl int64) {
 				sleep(ctx, last.until()-c.now()-250*time.Millisecond)
 			}
 			c.pause(ctx, 600*time.Millisecond)
-			c.moveOn()
+			c.switchMember()
 			c.retry(ctx, func(ctx context.Context, m Member) (err error) {
 				last, err = c.Renew(ctx, m, last.Lease)
 				return err

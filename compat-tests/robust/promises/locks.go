@@ -27,11 +27,11 @@ const (
 
 // contenders has the kind of each client.
 func contenders(hasPython bool) []string {
-	all := []string{lockCall, lockCall, goMutex, campaignCall, campaignCall}
+	kinds := []string{lockCall, lockCall, goMutex, campaignCall, campaignCall}
 	if hasPython {
-		all = append(all, pythonLock, pythonLock)
+		kinds = append(kinds, pythonLock, pythonLock)
 	}
-	return all
+	return kinds
 }
 
 const lockName, electionName = "/lock", "/election"
@@ -50,9 +50,9 @@ type contender struct {
 // turn is the use of one lease.
 type turn struct {
 	Hold
-	// left are the members at which the client gave up.
-	left    []Member
-	release func(ctx context.Context) error
+	// abandoned are the members at which the client gave up.
+	abandoned []Member
+	release   func(ctx context.Context) error
 }
 
 func (c *contender) run(ctx context.Context) {
@@ -65,7 +65,7 @@ func (c *contender) run(ctx context.Context) {
 		defer c.python.close()
 	}
 	for ctx.Err() == nil {
-		c.moveOn()
+		c.switchMember()
 		t := &turn{Hold: Hold{Kind: c.kind}}
 		if c.acquire(ctx, t) {
 			c.failures = 0
@@ -90,17 +90,17 @@ func (c *contender) acquire(ctx context.Context, t *turn) bool {
 	}
 	for m := c.member(); ctx.Err() == nil; {
 		if c.call(ctx, m, t) == nil {
-			t.Member, t.Won, t.Repeats = m.Name, c.now(), len(t.left)
+			t.Member, t.Won, t.Repeats = m.Name, c.now(), len(t.abandoned)
 			return true
 		}
 		c.failures++
-		c.moveOn()
+		c.switchMember()
 		// The libraries clean up by themselves, and do not tell whether that is still under way.
 		next, byServer := c.member(), c.kind == lockCall || c.kind == campaignCall
 		if !byServer || !m.Strict || !next.Strict || c.now() > t.Until {
 			break
 		}
-		t.left, m = append(t.left, m), next
+		t.abandoned, m = append(t.abandoned, m), next
 		c.pause(ctx, time.Duration(c.failures)*10*time.Millisecond)
 	}
 	return false
@@ -108,18 +108,18 @@ func (c *contender) acquire(ctx context.Context, t *turn) bool {
 
 // call asks one member for the lock, and gives up after a random time.
 func (c *contender) call(ctx context.Context, m Member, t *turn) error {
-	patience := time.Duration((0.05 + c.rng.Float64()) * float64(c.timeout(0)<<min(c.failures, 6)))
+	timeout := time.Duration((0.05 + c.rng.Float64()) * float64(c.timeout(0)<<min(c.failures, 6)))
 	if c.kind == pythonLock {
-		return c.lockInPython(ctx, m, t, patience)
+		return c.lockInPython(ctx, m, t, timeout)
 	}
 	if c.kind == goMutex {
 		// It loses its place in the queue when it gives up.
-		patience += 10 * c.config.Latency
+		timeout += 10 * c.config.Latency
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	// With a deadline, the member would know beforehand when its client leaves.
-	defer time.AfterFunc(patience, cancel).Stop()
+	defer time.AfterFunc(timeout, cancel).Stop()
 	switch c.kind {
 	case lockCall:
 		return t.lock(ctx, m.Client)
@@ -146,7 +146,7 @@ func (t *turn) lock(ctx context.Context, client *clientv3.Client) error {
 func (t *turn) campaign(ctx context.Context, client *clientv3.Client) error {
 	service := electionpb.NewElectionClient(client.ActiveConnection())
 	// Some repeated calls have the value of the one before, and some have another.
-	value := []byte{byte(len(t.left) / 2)}
+	value := []byte{byte(len(t.abandoned) / 2)}
 	response, err := service.Campaign(ctx, &electionpb.CampaignRequest{Name: []byte(electionName), Lease: t.Lease, Value: value})
 	if err != nil {
 		return err
@@ -178,22 +178,22 @@ func (t *turn) lockMutex(ctx context.Context, client *clientv3.Client) error {
 // hold keeps the lock until the members that the client has left respond again, because they clean up then.
 func (c *contender) hold(ctx context.Context, t *turn) {
 	c.update(func(r *Record) { r.Holds = append(r.Holds, &t.Hold) })
-	waiting, cancel := context.WithTimeout(ctx, returnWait)
+	waitCtx, cancel := context.WithTimeout(ctx, returnWait)
 	defer cancel()
-	for at, m := range t.left {
-		isAsked := slices.ContainsFunc(t.left[:at], func(other Member) bool { return other.Name == m.Name })
-		for !isAsked && c.confirm(waiting, m, t) != nil && waiting.Err() == nil {
-			c.pause(waiting, 100*time.Millisecond)
+	for i, m := range t.abandoned {
+		isDuplicate := slices.ContainsFunc(t.abandoned[:i], func(other Member) bool { return other.Name == m.Name })
+		for !isDuplicate && c.confirm(waitCtx, m, t) != nil && waitCtx.Err() == nil {
+			c.pause(waitCtx, 100*time.Millisecond)
 		}
 	}
 	c.pause(ctx, 200*time.Millisecond)
 	c.retry(ctx, func(ctx context.Context, m Member) error { return c.confirm(ctx, m, t) })
 	t.Released = c.now()
-	releasing, cancel := context.WithTimeout(ctx, c.timeout(0))
+	releaseCtx, cancel := context.WithTimeout(ctx, c.timeout(0))
 	defer cancel()
 	// If this fails, the revocation of the lease releases the lock.
-	if t.release(releasing) != nil {
-		c.moveOn()
+	if t.release(releaseCtx) != nil {
+		c.switchMember()
 	}
 }
 

@@ -56,13 +56,13 @@ func (p *python) close() {
 	_ = p.cmd.Wait()
 }
 
-// askPython takes the context of startPython.
-func (c *contender) askPython(ctx context.Context, command map[string]any) (response pythonResponse, err error) {
+// callPython takes the context of startPython.
+func (c *contender) callPython(ctx context.Context, command map[string]any) (response pythonResponse, err error) {
 	err = errors.Join(c.python.commands.Encode(command), c.python.responses.Decode(&response))
 	if err != nil && ctx.Err() == nil {
 		c.python.close()
-		said := c.python.stderr.Bytes()
-		c.fail("Python has ended: %v: %s", err, said[max(0, len(said)-600):])
+		stderr := c.python.stderr.Bytes()
+		c.fail("Python has ended: %v: %s", err, stderr[max(0, len(stderr)-600):])
 		<-ctx.Done()
 	}
 	if !response.Succeeded {
@@ -73,11 +73,11 @@ func (c *contender) askPython(ctx context.Context, command map[string]any) (resp
 
 func (c *contender) lockInPython(ctx context.Context, m Member, t *turn, patience time.Duration) error {
 	t.Until = c.now() + seconds(LongTTL)
-	response, err := c.askPython(ctx, map[string]any{"do": "acquire", "address": m.Address, "ttl": LongTTL,
+	response, err := c.callPython(ctx, map[string]any{"do": "acquire", "address": m.Address, "ttl": LongTTL,
 		"patience": patience.Seconds(), "timeout": c.timeout(c.failures).Seconds()})
 	t.Name, t.Key, t.Lease = response.Key, response.Key, response.Lease
 	t.release = func(context.Context) error {
-		_, err := c.askPython(ctx, map[string]any{"do": "release"})
+		_, err := c.callPython(ctx, map[string]any{"do": "release"})
 		return err
 	}
 	return err

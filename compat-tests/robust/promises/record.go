@@ -73,11 +73,11 @@ func (r *Record) lastRevision() int64 {
 // Check returns the first violation of each promise.
 func (r *Record) Check() error {
 	deletions := r.deletionsByLease()
-	all := []error{r.checkNoGap(), r.checkOneHolder(), r.checkHoldersKeepKeys(deletions), r.checkRenewals(deletions)}
+	errs := []error{r.checkNoGap(), r.checkOneHolder(), r.checkHoldersKeepKeys(deletions), r.checkRenewals(deletions)}
 	for _, text := range r.Errors {
-		all = append(all, errors.New(text))
+		errs = append(errs, errors.New(text))
 	}
-	return errors.Join(all...)
+	return errors.Join(errs...)
 }
 
 func (r *Record) deletionsByLease() map[int64][]Change {

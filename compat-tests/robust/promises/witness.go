@@ -25,7 +25,7 @@ func (c *caller) witness(ctx context.Context) {
 		if c.Witnessed() > before {
 			attempt = -1
 		}
-		c.moveOn()
+		c.switchMember()
 		c.pause(ctx, 100*time.Millisecond)
 	}
 }

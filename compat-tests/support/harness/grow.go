@@ -17,9 +17,9 @@ func (c *Cluster) Grow(t testing.TB, member *Server, client pb.ClusterClient) (i
 	// The list also shows a change whose response was lost.
 	listed := func() *pb.Member {
 		list, _ := client.MemberList(ctx, &pb.MemberListRequest{})
-		for _, found := range list.GetMembers() {
-			if slices.Contains(found.PeerURLs, member.PeerURL()) {
-				return found
+		for _, entry := range list.GetMembers() {
+			if slices.Contains(entry.PeerURLs, member.PeerURL()) {
+				return entry
 			}
 		}
 		return nil
@@ -35,8 +35,8 @@ func (c *Cluster) Grow(t testing.TB, member *Server, client pb.ClusterClient) (i
 	Within(t, time.Minute, "the start of the learner", func() bool { return member.run() == nil })
 	Within(t, time.Minute, "the promotion", func() bool {
 		_, _ = client.MemberPromote(ctx, &pb.MemberPromoteRequest{ID: id})
-		found := listed()
-		return found != nil && !found.IsLearner
+		entry := listed()
+		return entry != nil && !entry.IsLearner
 	})
 	return id
 }

@@ -71,7 +71,7 @@ func GateOrAll[T any](gate, all T) T {
 // Example builds an example of a crate, and returns its path.
 func Example(t testing.TB, crate, name string) string {
 	t.Helper()
-	said, err := exec.Command("cargo", "build", "--quiet", "--package", crate, "--example", name).CombinedOutput()
-	require.NoError(t, err, "%s", said)
+	output, err := exec.Command("cargo", "build", "--quiet", "--package", crate, "--example", name).CombinedOutput()
+	require.NoError(t, err, "%s", output)
 	return filepath.Join(cmp.Or(os.Getenv("CARGO_TARGET_DIR"), "../../target"), "debug", "examples", name)
 }

@@ -22,8 +22,8 @@ func Promtool(t testing.TB) string {
 
 // InstallPromtool only unpacks Debian's package, because its installation would start a server.
 var InstallPromtool = sync.OnceValues(func() (string, error) {
-	_, here, _, _ := runtime.Caller(0)
-	directory := filepath.Join(filepath.Dir(here), "..", "..", "..", "target", "compat", "prometheus")
+	_, thisFile, _, _ := runtime.Caller(0)
+	directory := filepath.Join(filepath.Dir(thisFile), "..", "..", "..", "target", "compat", "prometheus")
 	program := filepath.Join(directory, "promtool")
 	for _, name := range []string{"promtool", program} {
 		if path, err := exec.LookPath(name); err == nil {

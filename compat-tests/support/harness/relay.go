@@ -16,8 +16,8 @@ type PeerRelay struct {
 	target  string
 }
 
-// behind is the id of the server in the network of its relay.
-const behind = 1
+// serverID is the id of the server in the network of its relay.
+const serverID = 1
 
 // StartRelay runs a proxy in front of this address until the test is over.
 func StartRelay(t testing.TB, target string) *PeerRelay {
@@ -53,7 +53,7 @@ func (c *Cluster) RelayWithRoundTrip(t testing.TB, roundTrip time.Duration) map[
 
 func (r *PeerRelay) listen(t testing.TB, address string) {
 	t.Helper()
-	started, err := r.network.Listen(address, r.target, func() uint64 { return behind })
+	started, err := r.network.Listen(address, r.target, func() uint64 { return serverID })
 	require.NoError(t, err)
 	r.Relay = started
 }
@@ -69,23 +69,25 @@ func (r *PeerRelay) Stop() { r.Close() }
 
 // Refuse passes nothing on for the member with this id any more.
 func (r *PeerRelay) Refuse(id uint64) {
-	r.network.Set(relay.Rules{{id, behind}: {Cut: true}})
+	r.network.Set(relay.Rules{{id, serverID}: {Cut: true}})
 	r.Reset()
 }
 
 // Mute passes nothing on for clients any more. Their connections stay open.
 func (r *PeerRelay) Mute() {
-	r.network.Set(relay.Rules{{0, behind}: {Hole: true}, {behind, 0}: {Hole: true}})
+	r.network.Set(relay.Rules{{0, serverID}: {Hole: true}, {serverID, 0}: {Hole: true}})
 }
 
 // DropResponses discards the bytes that the server sends to the member with this id, which includes its raft messages.
-func (r *PeerRelay) DropResponses(id uint64) { r.network.Set(relay.Rules{{behind, id}: {Hole: true}}) }
+func (r *PeerRelay) DropResponses(id uint64) {
+	r.network.Set(relay.Rules{{serverID, id}: {Hole: true}})
+}
 
 // Narrow passes no piece above `bytes` between the server and the members with these ids.
 func (r *PeerRelay) Narrow(bytes int, ids ...uint64) {
 	rules := relay.Rules{}
 	for _, id := range ids {
-		rules[[2]uint64{id, behind}], rules[[2]uint64{behind, id}] = relay.Rule{MTU: bytes}, relay.Rule{MTU: bytes}
+		rules[[2]uint64{id, serverID}], rules[[2]uint64{serverID, id}] = relay.Rule{MTU: bytes}, relay.Rule{MTU: bytes}
 	}
 	r.network.Set(rules)
 }
@@ -97,7 +99,7 @@ func (r *PeerRelay) Heal() { r.network.Set(relay.Rules{}) }
 func (r *PeerRelay) Hold(ids ...uint64) {
 	rules := relay.Rules{}
 	for _, id := range ids {
-		rules[[2]uint64{id, behind}], rules[[2]uint64{behind, id}] = relay.Rule{Hang: true}, relay.Rule{Hang: true}
+		rules[[2]uint64{id, serverID}], rules[[2]uint64{serverID, id}] = relay.Rule{Hang: true}, relay.Rule{Hang: true}
 	}
 	r.network.Set(rules)
 }

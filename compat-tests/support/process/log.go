@@ -16,21 +16,21 @@ const ReadyLine = "ready to serve client requests"
 type Log struct {
 	mu   sync.Mutex
 	text []byte
-	// whole is the length of the complete lines in text.
-	whole   int
-	waiting []waiter
+	// completeBytes is the length of the complete lines in text.
+	completeBytes int
+	waiting       []waiter
 }
 
 type waiter struct {
-	text  []byte
-	shown chan struct{}
+	text    []byte
+	matched chan struct{}
 }
 
-// notice tells the waiter if these lines have its text.
-func (w waiter) notice(lines []byte) bool {
+// notify tells the waiter if these lines have its text.
+func (w waiter) notify(lines []byte) bool {
 	found := bytes.Contains(lines, w.text)
 	if found {
-		close(w.shown)
+		close(w.matched)
 	}
 	return found
 }
@@ -40,10 +40,10 @@ func (l *Log) Write(part []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.text = append(l.text, part...)
-	lines := l.text[l.whole:]
+	lines := l.text[l.completeBytes:]
 	lines = lines[:bytes.LastIndexByte(lines, '\n')+1]
-	l.whole += len(lines)
-	l.waiting = slices.DeleteFunc(l.waiting, func(w waiter) bool { return w.notice(lines) })
+	l.completeBytes += len(lines)
+	l.waiting = slices.DeleteFunc(l.waiting, func(w waiter) bool { return w.notify(lines) })
 	return len(part), nil
 }
 
@@ -52,10 +52,10 @@ func (l *Log) Shows(text string) <-chan struct{} {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	w := waiter{[]byte(text), make(chan struct{})}
-	if !w.notice(l.text[:l.whole]) {
+	if !w.notify(l.text[:l.completeBytes]) {
 		l.waiting = append(l.waiting, w)
 	}
-	return w.shown
+	return w.matched
 }
 
 // String is the output so far.
@@ -70,6 +70,6 @@ func (l *Log) Lines() []string { return strings.Split(strings.TrimRight(l.String
 
 // Tail is the last lines.
 func (l *Log) Tail(lines int) string {
-	all := l.Lines()
-	return strings.Join(all[max(0, len(all)-lines):], "\n")
+	allLines := l.Lines()
+	return strings.Join(allLines[max(0, len(allLines)-lines):], "\n")
 }

@@ -26,14 +26,14 @@ func ReservePorts() (client, peer string, release func(), err error) {
 		port := portFirst + 2*int(pair)
 		client, peer = fmt.Sprint("127.0.0.1:", port), fmt.Sprint("127.0.0.1:", port+1)
 		// Nobody listens there while a server restarts, so the name of a socket marks the pair as taken.
-		held, err := net.Listen("unix", fmt.Sprintf("@etched-tests-%d", port))
+		reservation, err := net.Listen("unix", fmt.Sprintf("@etched-tests-%d", port))
 		if err != nil {
 			continue
 		}
 		if isFree(port) && isFree(port+1) {
-			return client, peer, func() { held.Close() }, nil
+			return client, peer, func() { reservation.Close() }, nil
 		}
-		held.Close()
+		reservation.Close()
 	}
 	return "", "", nil, errors.New("no free loopback port")
 }

@@ -9,21 +9,21 @@ import (
 )
 
 // Pieces that may be under way in one direction of a connection. With more, the sender waits.
-const piecesMax = 4096
+const maxChunks = 4096
 
-// sent is bytes on their way, or the end of them.
-type sent struct {
+// chunk is bytes on their way, or the end of them.
+type chunk struct {
 	bytes   []byte
 	err     error
-	arrives time.Time
+	arrival time.Time
 }
 
-// line makes bytes arrive later, as distance does: each piece takes the same time, and none waits for another.
-type line struct {
-	pieces chan sent
+// delayLine makes bytes arrive later, as distance does: each piece takes the same time, and none waits for another.
+type delayLine struct {
+	chunks chan chunk
 	done   <-chan struct{}
 	// next is the first piece that was not read completely.
-	next *sent
+	next *chunk
 }
 
 // delayed reads from src until that fails or `done` is closed.
@@ -31,14 +31,14 @@ func delayed(src io.Reader, latency time.Duration, done <-chan struct{}) io.Read
 	if latency == 0 {
 		return src
 	}
-	l := &line{pieces: make(chan sent, piecesMax), done: done}
+	l := &delayLine{chunks: make(chan chunk, maxChunks), done: done}
 	go func() {
-		piece := make([]byte, pieceMax)
+		buffer := make([]byte, maxChunkBytes)
 		for err := error(nil); err == nil; {
-			var read int
-			read, err = src.Read(piece)
+			var n int
+			n, err = src.Read(buffer)
 			select {
-			case l.pieces <- sent{bytes.Clone(piece[:read]), err, time.Now().Add(latency)}:
+			case l.chunks <- chunk{bytes.Clone(buffer[:n]), err, time.Now().Add(latency)}:
 			case <-done:
 				return
 			}
@@ -48,19 +48,19 @@ func delayed(src io.Reader, latency time.Duration, done <-chan struct{}) io.Read
 }
 
 // Read waits for a piece, and adds all others that have arrived, as a socket does.
-func (l *line) Read(into []byte) (int, error) {
+func (l *delayLine) Read(buffer []byte) (int, error) {
 	if l.next == nil {
 		select {
-		case one := <-l.pieces:
-			l.next = &one
+		case received := <-l.chunks:
+			l.next = &received
 		case <-l.done:
 			return 0, io.EOF
 		}
 	}
-	time.Sleep(time.Until(l.next.arrives)) // this is the distance; nobody waits for an event
+	time.Sleep(time.Until(l.next.arrival)) // this is the distance; nobody waits for an event
 	read := 0
-	for l.next != nil && read < len(into) && !l.next.arrives.After(time.Now()) {
-		copied := copy(into[read:], l.next.bytes)
+	for l.next != nil && read < len(buffer) && !l.next.arrival.After(time.Now()) {
+		copied := copy(buffer[read:], l.next.bytes)
 		read, l.next.bytes = read+copied, l.next.bytes[copied:]
 		if len(l.next.bytes) > 0 {
 			break
@@ -69,9 +69,9 @@ func (l *line) Read(into []byte) (int, error) {
 			return read, l.next.err
 		}
 		l.next = nil
-		if len(l.pieces) > 0 {
-			one := <-l.pieces
-			l.next = &one
+		if len(l.chunks) > 0 {
+			received := <-l.chunks
+			l.next = &received
 		}
 	}
 	return read, nil

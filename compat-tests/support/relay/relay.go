@@ -59,8 +59,8 @@ func (n *Network) Set(rules Rules) {
 	n.changed = make(chan struct{})
 	for p := range n.pipes {
 		to := p.relay.id()
-		there, back := rules[[2]uint64{p.from, to}], rules[[2]uint64{to, p.from}]
-		if there.Cut || back.Cut || p.lost && !there.Hole && !back.Hole {
+		forward, reverse := rules[[2]uint64{p.from, to}], rules[[2]uint64{to, p.from}]
+		if forward.Cut || reverse.Cut || p.lost && !forward.Hole && !reverse.Hole {
 			p.close()
 		}
 	}
@@ -70,21 +70,21 @@ func (n *Network) Set(rules Rules) {
 // Members do not name themselves in the questions that they ask each other.
 func WithUnnamed(named Rules) Rules {
 	ids, to, from := map[uint64]bool{}, map[uint64]int{}, map[uint64]int{}
-	for way := range named {
-		ids[way[0]], ids[way[1]] = true, true
-		from[way[0]]++
-		to[way[1]]++
+	for link := range named {
+		ids[link[0]], ids[link[1]] = true, true
+		from[link[0]]++
+		to[link[1]]++
 	}
-	all := maps.Clone(named)
-	for way, how := range named {
-		if from[way[0]] == len(ids)-1 {
-			all[[2]uint64{way[0], 0}] = how
+	rules := maps.Clone(named)
+	for link, rule := range named {
+		if from[link[0]] == len(ids)-1 {
+			rules[[2]uint64{link[0], 0}] = rule
 		}
-		if to[way[1]] == len(ids)-1 {
-			all[[2]uint64{0, way[1]}] = how
+		if to[link[1]] == len(ids)-1 {
+			rules[[2]uint64{0, link[1]}] = rule
 		}
 	}
-	return all
+	return rules
 }
 
 func (n *Network) rule(from, to uint64) (Rule, <-chan struct{}) {
@@ -95,20 +95,20 @@ func (n *Network) rule(from, to uint64) (Rule, <-chan struct{}) {
 
 // pipe is one connection that a member made to another.
 type pipe struct {
-	from         uint64
-	relay        *Relay
-	caller, back net.Conn
-	lost         bool
-	done         chan struct{}
-	once         sync.Once
+	from             uint64
+	relay            *Relay
+	caller, upstream net.Conn
+	lost             bool
+	done             chan struct{}
+	once             sync.Once
 }
 
 func (p *pipe) close() {
 	p.once.Do(func() {
 		close(p.done)
 		p.caller.Close()
-		if p.back != nil {
-			p.back.Close()
+		if p.upstream != nil {
+			p.upstream.Close()
 		}
 	})
 }
@@ -116,7 +116,7 @@ func (p *pipe) close() {
 // Members begin within this, or they are not members.
 const headDeadline = 10 * time.Second
 
-const headMax, pieceMax = 16 << 10, 32 << 10
+const maxHeadBytes, maxChunkBytes = 16 << 10, 32 << 10
 
 var fromHeader = regexp.MustCompile(`(?i)\r\nX-Server-From: *([0-9a-f]+)\r\n`)
 
@@ -183,14 +183,14 @@ func (n *Network) connect(caller net.Conn, r *Relay) {
 		return
 	}
 	p := &pipe{relay: r, caller: caller, done: make(chan struct{})}
-	if found := fromHeader.FindSubmatch(head); found != nil {
-		p.from, _ = strconv.ParseUint(string(found[1]), 16, 64)
+	if match := fromHeader.FindSubmatch(head); match != nil {
+		p.from, _ = strconv.ParseUint(string(match[1]), 16, 64)
 	}
-	if there, _ := n.rule(p.from, r.id()); there.Cut {
+	if rule, _ := n.rule(p.from, r.id()); rule.Cut {
 		caller.Close()
 		return
 	}
-	if p.back, err = net.Dial("tcp", r.target); err != nil {
+	if p.upstream, err = net.Dial("tcp", r.target); err != nil {
 		caller.Close()
 		return
 	}
@@ -201,10 +201,10 @@ func (n *Network) connect(caller net.Conn, r *Relay) {
 		p.close()
 	}
 	n.mu.Unlock()
-	var both sync.WaitGroup
-	both.Go(func() { n.pump(p, io.MultiReader(bytes.NewReader(head), p.caller), p.back, true) })
-	both.Go(func() { n.pump(p, p.back, p.caller, false) })
-	both.Wait()
+	var wg sync.WaitGroup
+	wg.Go(func() { n.pump(p, io.MultiReader(bytes.NewReader(head), p.caller), p.upstream, true) })
+	wg.Go(func() { n.pump(p, p.upstream, p.caller, false) })
+	wg.Wait()
 	n.mu.Lock()
 	delete(n.pipes, p)
 	n.mu.Unlock()
@@ -217,11 +217,11 @@ func readHead(from net.Conn) ([]byte, error) {
 	_ = from.SetReadDeadline(time.Now().Add(headDeadline))
 	defer from.SetReadDeadline(time.Time{})
 	var head []byte
-	piece := make([]byte, headMax)
+	buffer := make([]byte, maxHeadBytes)
 	for !bytes.Contains(head, []byte("\r\n\r\n")) && !bytes.HasPrefix(head, []byte{tlsHandshake}) {
-		read, err := from.Read(piece)
-		head = append(head, piece[:read]...)
-		if err != nil || len(head) > headMax {
+		read, err := from.Read(buffer)
+		head = append(head, buffer[:read]...)
+		if err != nil || len(head) > maxHeadBytes {
 			return nil, io.ErrUnexpectedEOF
 		}
 	}
@@ -229,55 +229,55 @@ func readHead(from net.Conn) ([]byte, error) {
 }
 
 // pump carries the bytes of one direction, as the rule for it says at that time.
-func (n *Network) pump(p *pipe, src io.Reader, dst io.Writer, there bool) {
+func (n *Network) pump(p *pipe, src io.Reader, dst io.Writer, isForward bool) {
 	defer p.close()
 	src = delayed(src, n.latency, p.done)
-	piece := make([]byte, pieceMax)
+	buffer := make([]byte, maxChunkBytes)
 	for {
-		read, err := src.Read(piece)
-		if there && err != nil && !errors.Is(err, net.ErrClosed) {
+		read, err := src.Read(buffer)
+		if isForward && err != nil && !errors.Is(err, net.ErrClosed) {
 			select {
 			case p.relay.CallerLeft <- struct{}{}:
 			default:
 			}
 		}
-		if read > 0 && !n.pass(p, piece[:read], dst, there) || err != nil {
+		if read > 0 && !n.pass(p, buffer[:read], dst, isForward) || err != nil {
 			return
 		}
 	}
 }
 
 // pass is false when the connection is to end.
-func (n *Network) pass(p *pipe, piece []byte, dst io.Writer, there bool) bool {
+func (n *Network) pass(p *pipe, data []byte, dst io.Writer, isForward bool) bool {
 	for {
 		from, to := p.from, p.relay.id()
-		if !there {
+		if !isForward {
 			from, to = to, from
 		}
-		now, changed := n.rule(from, to)
+		rule, changed := n.rule(from, to)
 		switch {
-		case now.Cut, now.Loss > 0 && rand.Float64() < now.Loss:
+		case rule.Cut, rule.Loss > 0 && rand.Float64() < rule.Loss:
 			return false
-		case now.Hole:
+		case rule.Hole:
 			n.mu.Lock()
 			p.lost = true
 			n.mu.Unlock()
 			return true
-		case now.Hang, now.MTU > 0 && len(piece) > now.MTU:
+		case rule.Hang, rule.MTU > 0 && len(data) > rule.MTU:
 			select {
 			case <-changed:
 				continue
 			case <-p.done:
 				return false
 			}
-		case now.Delay > 0:
+		case rule.Delay > 0:
 			select {
-			case <-time.After(now.Delay):
+			case <-time.After(rule.Delay):
 			case <-p.done:
 				return false
 			}
 		}
-		_, err := dst.Write(piece)
+		_, err := dst.Write(data)
 		return err == nil
 	}
 }

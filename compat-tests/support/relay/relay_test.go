@@ -14,12 +14,12 @@ import (
 // echo is a member that gives back each line; the address of its proxy.
 func echo(t *testing.T, n *Network, id func() uint64) string {
 	t.Helper()
-	behind, err := net.Listen("tcp", "127.0.0.1:0")
+	backend, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
-	t.Cleanup(func() { behind.Close() })
+	t.Cleanup(func() { backend.Close() })
 	go func() {
 		for {
-			conn, err := behind.Accept()
+			conn, err := backend.Accept()
 			if err != nil {
 				return
 			}
@@ -31,14 +31,14 @@ func echo(t *testing.T, n *Network, id func() uint64) string {
 			}()
 		}
 	}()
-	proxy, err := n.Listen("127.0.0.1:0", behind.Addr().String(), id)
+	proxy, err := n.Listen("127.0.0.1:0", backend.Addr().String(), id)
 	require.NoError(t, err)
 	t.Cleanup(proxy.Close)
 	return proxy.Address
 }
 
-// caller is a connection of the member with this id, past its head.
-func caller(t *testing.T, address string, from uint64) (net.Conn, *bufio.Scanner) {
+// dialAsMember returns a connection of the member with this id, past its head.
+func dialAsMember(t *testing.T, address string, from uint64) (net.Conn, *bufio.Scanner) {
 	t.Helper()
 	conn, err := net.Dial("tcp", address)
 	require.NoError(t, err)
@@ -52,8 +52,8 @@ func caller(t *testing.T, address string, from uint64) (net.Conn, *bufio.Scanner
 	return conn, lines
 }
 
-// question is a connection of a member that does not say who it is, past its head.
-func question(t *testing.T, address string) (net.Conn, *bufio.Scanner) {
+// dialAnonymously returns a connection of a member that does not say who it is, past its head.
+func dialAnonymously(t *testing.T, address string) (net.Conn, *bufio.Scanner) {
 	t.Helper()
 	conn, err := net.Dial("tcp", address)
 	require.NoError(t, err)
@@ -69,25 +69,25 @@ func question(t *testing.T, address string) (net.Conn, *bufio.Scanner) {
 
 func TestIsolatedMemberGetsNoAnonymousRequests(t *testing.T) {
 	n := NewNetwork(0)
-	alone, other := echo(t, n, func() uint64 { return 0xa }), echo(t, n, func() uint64 { return 0xb })
-	one, lines := question(t, alone)
-	if !hears(one, lines, "x") {
+	isolated, other := echo(t, n, func() uint64 { return 0xa }), echo(t, n, func() uint64 { return 0xb })
+	conn, lines := dialAnonymously(t, isolated)
+	if !echoes(conn, lines, "x") {
 		t.Fatal("no echo")
 	}
 	cut := Rule{Cut: true}
 	n.Set(WithUnnamed(Rules{{0xa, 0xb}: cut, {0xa, 0xc}: cut, {0xb, 0xa}: cut, {0xc, 0xa}: cut}))
-	if hears(one, lines, "y") {
+	if echoes(conn, lines, "y") {
 		t.Fatal("it goes on")
 	}
-	if again, lines := question(t, alone); hears(again, lines, "x") {
+	if retried, lines := dialAnonymously(t, isolated); echoes(retried, lines, "x") {
 		t.Fatal("it is asked again")
 	}
-	if fine, lines := question(t, other); !hears(fine, lines, "x") {
+	if otherConn, lines := dialAnonymously(t, other); !echoes(otherConn, lines, "x") {
 		t.Fatal("who is not alone is asked nothing")
 	}
 }
 
-func hears(conn net.Conn, lines *bufio.Scanner, text string) bool {
+func echoes(conn net.Conn, lines *bufio.Scanner, text string) bool {
 	fmt.Fprintln(conn, text)
 	return lines.Scan() && lines.Text() == text
 }
@@ -95,13 +95,13 @@ func hears(conn net.Conn, lines *bufio.Scanner, text string) bool {
 func TestCutClosesConnectionsOpenedBeforeIDWasKnown(t *testing.T) {
 	n, id := NewNetwork(0), &atomic.Uint64{}
 	address := echo(t, n, id.Load)
-	one, lines := caller(t, address, 0xa)
-	if !hears(one, lines, "x") {
+	conn, lines := dialAsMember(t, address, 0xa)
+	if !echoes(conn, lines, "x") {
 		t.Fatal("no echo")
 	}
 	id.Store(0xb)
 	n.Set(WithUnnamed(Rules{{0xa, 0xb}: {Cut: true}}))
-	if hears(one, lines, "y") {
+	if echoes(conn, lines, "y") {
 		t.Fatal("it goes on")
 	}
 }
@@ -109,32 +109,32 @@ func TestCutClosesConnectionsOpenedBeforeIDWasKnown(t *testing.T) {
 func TestRulesApplyPerMemberPair(t *testing.T) {
 	n := NewNetwork(0)
 	address := echo(t, n, func() uint64 { return 0xb })
-	one, lines := caller(t, address, 0xa)
-	other, otherLines := caller(t, address, 0xc)
+	conn, lines := dialAsMember(t, address, 0xa)
+	other, otherLines := dialAsMember(t, address, 0xc)
 	n.Set(WithUnnamed(Rules{{0xa, 0xb}: {Hang: true}}))
-	if !hears(other, otherLines, "x") {
+	if !echoes(other, otherLines, "x") {
 		t.Fatal("another pair was hit")
 	}
-	fmt.Fprintln(one, "late")
+	fmt.Fprintln(conn, "late")
 	n.Set(nil)
 	if !lines.Scan() || lines.Text() != "late" {
 		t.Fatal("what was held back did not arrive:", lines.Text())
 	}
 	n.Set(WithUnnamed(Rules{{0xb, 0xa}: {Cut: true}}))
-	if hears(one, lines, "x") {
+	if echoes(conn, lines, "x") {
 		t.Fatal("a cut connection goes on")
 	}
-	if again, lines := caller(t, address, 0xc); !hears(again, lines, "y") {
+	if retried, lines := dialAsMember(t, address, 0xc); !echoes(retried, lines, "y") {
 		t.Fatal("another pair was cut")
 	}
 }
 
 func TestLatencyDelaysEachLineOnceWithoutQueueing(t *testing.T) {
 	n := NewNetwork(200 * time.Millisecond)
-	conn, lines := caller(t, echo(t, n, func() uint64 { return 2 }), 1)
+	conn, lines := dialAsMember(t, echo(t, n, func() uint64 { return 2 }), 1)
 	// One after the other, they would take longer than the deadline of the connection.
 	const count = 200
-	began := time.Now()
+	start := time.Now()
 	go func() {
 		for number := range count {
 			fmt.Fprintln(conn, number)
@@ -144,6 +144,6 @@ func TestLatencyDelaysEachLineOnceWithoutQueueing(t *testing.T) {
 	for number := range count {
 		require.True(t, lines.Scan())
 		require.Equal(t, fmt.Sprint(number), lines.Text())
-		require.GreaterOrEqual(t, time.Since(began), 2*n.latency)
+		require.GreaterOrEqual(t, time.Since(start), 2*n.latency)
 	}
 }

@@ -18,7 +18,7 @@ import (
 
 const (
 	startDeadline = time.Minute
-	pollEvery     = 10 * time.Millisecond
+	pollInterval  = 10 * time.Millisecond
 )
 
 // Config holds the settings of a server. Each becomes a flag, except for the last two.
@@ -49,16 +49,16 @@ func NewConfig() *Config { return &Config{Name: "default"} }
 
 // InitialClusterFromName describes a cluster that consists of this member.
 func (c *Config) InitialClusterFromName(name string) string {
-	return name + "=" + strings.Join(texts(c.AdvertisePeerUrls), ","+name+"=")
+	return name + "=" + strings.Join(urlStrings(c.AdvertisePeerUrls), ","+name+"=")
 }
 
 func (c *Config) flags() []string {
 	flags := []string{
 		"--name=" + c.Name, "--data-dir=" + c.Dir, "--initial-cluster=" + c.InitialCluster, "--log-level=error",
-		"--listen-client-urls=" + strings.Join(texts(c.ListenClientUrls), ","),
-		"--advertise-client-urls=" + strings.Join(texts(c.AdvertiseClientUrls), ","),
-		"--listen-peer-urls=" + strings.Join(texts(c.ListenPeerUrls), ","),
-		"--initial-advertise-peer-urls=" + strings.Join(texts(c.AdvertisePeerUrls), ","),
+		"--listen-client-urls=" + strings.Join(urlStrings(c.ListenClientUrls), ","),
+		"--advertise-client-urls=" + strings.Join(urlStrings(c.AdvertiseClientUrls), ","),
+		"--listen-peer-urls=" + strings.Join(urlStrings(c.ListenPeerUrls), ","),
+		"--initial-advertise-peer-urls=" + strings.Join(urlStrings(c.AdvertisePeerUrls), ","),
 		fmt.Sprint("--unsafe-no-fsync=", c.UnsafeNoFsync),
 	}
 	if c.QuotaBackendBytes != 0 {
@@ -70,11 +70,11 @@ func (c *Config) flags() []string {
 	return flags
 }
 
-func texts(urls []url.URL) (all []string) {
-	for _, one := range urls {
-		all = append(all, one.String())
+func urlStrings(urls []url.URL) (result []string) {
+	for _, u := range urls {
+		result = append(result, u.String())
 	}
-	return all
+	return result
 }
 
 // Etcd is what StartEtcd returns.
@@ -99,7 +99,7 @@ func StartEtcd(config *Config) (*Etcd, error) {
 		return nil, err
 	}
 	s := &Server{
-		clientURLs: texts(config.AdvertiseClientUrls), process: command.Process,
+		clientURLs: urlStrings(config.AdvertiseClientUrls), process: command.Process,
 		ready: make(chan struct{}), exited: make(chan struct{}),
 		stopping: make(chan struct{}, 1), failure: make(chan error, 1),
 	}
@@ -121,15 +121,15 @@ func StartEtcd(config *Config) (*Etcd, error) {
 
 func (s *Server) awaitHealth() error {
 	client := http.Client{Transport: &http.Transport{DisableKeepAlives: true}, Timeout: startDeadline}
-	for end := time.Now().Add(startDeadline); time.Now().Before(end); {
+	for deadline := time.Now().Add(startDeadline); time.Now().Before(deadline); {
 		select {
 		case err := <-s.failure:
 			return err
-		case <-time.After(pollEvery):
+		case <-time.After(pollInterval):
 		}
-		if answer, err := client.Get(s.clientURLs[0] + "/health"); err == nil {
-			answer.Body.Close()
-			if answer.StatusCode == http.StatusOK {
+		if response, err := client.Get(s.clientURLs[0] + "/health"); err == nil {
+			response.Body.Close()
+			if response.StatusCode == http.StatusOK {
 				return nil
 			}
 		}
