@@ -49,8 +49,8 @@ def call(client: Any, command: dict[str, Any], inbox: queue.Queue[Any]) -> int:
         case "put":
             client.put(command["key"], "")
         case "get":
-            _, found = client.get(command["key"], serializable=command["serializable"])
-            return int(found.mod_revision) if found else 0
+            _, metadata = client.get(command["key"], serializable=command["serializable"])
+            return int(metadata.mod_revision) if metadata else 0
         case "watch":
             watch(command, inbox)
         case "lock":

@@ -100,14 +100,14 @@ class Result:
 
 def go(module: Path, *arguments: str | Path) -> str:
     """What a command of Go prints. The compiler is faster if it collects garbage less often."""
-    variables = {"CGO_ENABLED": "0", "GOGC": "400", "GOMEMLIMIT": "2GiB"}
+    env = {"CGO_ENABLED": "0", "GOGC": "400", "GOMEMLIMIT": "2GiB"}
     if module == MODULE:
-        variables["GOTOOLCHAIN"] = "auto"  # downloads the newer Go that this module names
-    return subprocess.check_output(["go", *arguments], cwd=module, env=os.environ | variables, text=True).strip()
+        env["GOTOOLCHAIN"] = "auto"  # downloads the newer Go that this module names
+    return subprocess.check_output(["go", *arguments], cwd=module, env=os.environ | env, text=True).strip()
 
 
 @cache
-def folder_of(package: str) -> Path:
+def package_directory(package: str) -> Path:
     """Where the sources of a package are."""
     return Path(go(MODULE, "list", "-find", "-f", "{{.Dir}}", package))
 
@@ -126,21 +126,21 @@ def runs_of(suite: str, name: str) -> list[Test]:
 
 def build(suite: str) -> list[Test]:
     """Compiles a suite, and lists its chosen tests. With the flags of the part kube, both share Go's cache."""
-    package, chosen = SUITES[suite]
+    package, pattern = SUITES[suite]
     go(MODULE, "test", "-c", "-vet=off", "-gcflags=all=-dwarf=false", "-ldflags=-s -w", "-o", program(suite), package)
     # With -test.list, the program would connect to etcd's usual port, outside the namespaces.
-    sources = "".join(file.read_text(encoding="utf-8") for file in sorted(folder_of(package).glob("*_test.go")))
+    sources = "".join(file.read_text(encoding="utf-8") for file in sorted(package_directory(package).glob("*_test.go")))
     names = re.findall(r"^func Test(\w+)\(\w+ \*testing\.T\)", sources, re.MULTILINE)
     omitted = WITHOUT_STORE.get(suite, set())
-    return [test for name in names if re.match(chosen, name) and name not in omitted for test in runs_of(suite, "Test" + name)]
+    return [test for name in names if re.match(pattern, name) and name not in omitted for test in runs_of(suite, "Test" + name)]
 
 
-def workplace(test: Test, scratch: str) -> Path:
+def copy_test_directory(test: Test, scratch: str) -> Path:
     """A copy of a test's folder. TestEtcdStoragePath also reads k8s.io/api, at its place in Kubernetes' repository."""
     api = Path(scratch, "staging", "src", "k8s.io", "api")
     api.parent.mkdir(parents=True)
-    api.symlink_to(folder_of("k8s.io/api"))
-    return shutil.copytree(folder_of(SUITES[test.suite][0]), Path(scratch, "test", "integration", test.suite))
+    api.symlink_to(package_directory("k8s.io/api"))
+    return shutil.copytree(package_directory(SUITES[test.suite][0]), Path(scratch, "test", "integration", test.suite))
 
 
 def run(test: Test, kind: str, server: Path) -> Result:
@@ -158,10 +158,10 @@ def run(test: Test, kind: str, server: Path) -> Result:
             program(test.suite), f"-test.run=^({functions})$", f"-test.skip={test.skip}",
             "-test.v=test2json", f"-test.timeout={TIMEOUT_SECONDS}s",
         ]
-        variables = {"PATH": os.environ["PATH"] + ":/usr/sbin", "TMPDIR": scratch, "GOGC": "400"}
+        env = {"PATH": os.environ["PATH"] + ":/usr/sbin", "TMPDIR": scratch, "GOGC": "400"}
         if test.gates:
-            variables["ETCHED_FEATURE_GATES"] = test.gates
-        status = subprocess.run(command, cwd=workplace(test, scratch), env=variables, check=False,
+            env["ETCHED_FEATURE_GATES"] = test.gates
+        status = subprocess.run(command, cwd=copy_test_directory(test, scratch), env=env, check=False,
                                 stdin=subprocess.DEVNULL, stdout=log, stderr=log).returncode
         used = Path(scratch, "used").exists()
     outcomes = set(RESULT.findall(test.log(kind).read_text(encoding="utf-8", errors="replace")))
@@ -175,23 +175,23 @@ def compare(test: Test, servers: dict[str, Path]) -> Counter[str]:
     """Runs a test on both servers, prints the verdict, and counts."""
     results = {kind: run(test, kind, server) for kind, server in servers.items()}
     count: Counter[str] = Counter()
-    complaints = []
+    problems = []
     common = results["etcd"].subtests & results["etched"].subtests
     for kind, result in results.items():
         count[f"{kind} {'failed' if result.failure else 'passed'}"] += 1
         count.update(f"{kind} {outcome}" for outcome, _ in result.subtests)
         if result.failure:
-            complaints.append(f"on {kind}, {result.failure}: {test.log(kind).relative_to(ROOT)}")
-        complaints += [f"only on {kind}: {outcome} {name}" for outcome, name in sorted(result.subtests - common)[:10]]
-    count["failed" if complaints else "passed"] += 1
-    verdict = f"{'FAIL' if complaints else 'ok  '} {' '.join(test.title())}"
+            problems.append(f"on {kind}, {result.failure}: {test.log(kind).relative_to(ROOT)}")
+        problems += [f"only on {kind}: {outcome} {name}" for outcome, name in sorted(result.subtests - common)[:10]]
+    count["failed" if problems else "passed"] += 1
+    verdict = f"{'FAIL' if problems else 'ok  '} {' '.join(test.title())}"
     if test.skip:
         verdict += f" without {test.skip}"
-    print("\n     ".join([verdict, *complaints]) + "\n", end="", flush=True)
+    print("\n     ".join([verdict, *problems]) + "\n", end="", flush=True)
     return count
 
 
-def arguments() -> argparse.Namespace:
+def parse_args() -> argparse.Namespace:
     """The command line."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("suites", nargs="*", metavar="SUITE", help=", ".join(SUITES))
@@ -209,7 +209,7 @@ def arguments() -> argparse.Namespace:
 
 def main() -> None:
     """Prints a line for each test, the counts of each server, and the totals."""
-    options = arguments()
+    options = parse_args()
     (BUILT / "logs").mkdir(parents=True, exist_ok=True)
     servers = {"etched": options.server.resolve(), "etcd": BUILT / "etcd"}
     go(TESTS, "build", "-o", servers["etcd"], "go.etcd.io/etcd/server/v3")
@@ -221,9 +221,9 @@ def main() -> None:
     with ThreadPoolExecutor(options.jobs) as pool:
         total = sum(pool.map(lambda test: compare(test, servers), tests), Counter[str]())
     for kind in servers:
-        tests_of = " ".join(f"{word}={total[f'{kind} {word}']}" for word in ("passed", "failed"))
-        subtests_of = " ".join(f"{word.lower()}={total[f'{kind} {word}']}" for word in ("PASS", "FAIL", "SKIP"))
-        print(f"-- {kind}: tests {tests_of}; subtests {subtests_of}")
+        test_counts = " ".join(f"{word}={total[f'{kind} {word}']}" for word in ("passed", "failed"))
+        subtest_counts = " ".join(f"{word.lower()}={total[f'{kind} {word}']}" for word in ("PASS", "FAIL", "SKIP"))
+        print(f"-- {kind}: tests {test_counts}; subtests {subtest_counts}")
     print(f"{total['passed']} passed, {total['failed']} failed")
     sys.exit(min(1, total["failed"]))
 

@@ -21,8 +21,8 @@ URL = "http://127.0.0.1:2379"
 def revision() -> int:
     """The revision of the server. It is 1 before the first write."""
     without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with without_proxy.open(URL + "/v3/kv/range", b'{"key": "AA=="}') as answer:
-        return int(json.load(answer)["header"]["revision"])
+    with without_proxy.open(URL + "/v3/kv/range", b'{"key": "AA=="}') as response:
+        return int(json.load(response)["header"]["revision"])
 
 
 def start(program: str, data: Path) -> None:
@@ -41,12 +41,12 @@ def start(program: str, data: Path) -> None:
 def main() -> None:
     """Exits with the status of the test. It also fails if the server does not answer after the test."""
     program, scratch, command = sys.argv[1], Path(sys.argv[2]), sys.argv[3:]
-    used, by_name = scratch / "used", scratch / "etcd"
-    by_name.write_text(f'#!/bin/sh\n: > {shlex.quote(str(used))}\nexec {shlex.quote(program)} "$@"\n')
-    by_name.chmod(0o755)
+    used, wrapper = scratch / "used", scratch / "etcd"
+    wrapper.write_text(f'#!/bin/sh\n: > {shlex.quote(str(used))}\nexec {shlex.quote(program)} "$@"\n')
+    wrapper.chmod(0o755)
     start(program, scratch / "data")
-    variables = {"KUBE_INTEGRATION_ETCD_URL": URL, "PATH": f"{scratch}:{os.environ['PATH']}"}
-    status = subprocess.run(command, env=os.environ | variables, check=False).returncode
+    env = {"KUBE_INTEGRATION_ETCD_URL": URL, "PATH": f"{scratch}:{os.environ['PATH']}"}
+    status = subprocess.run(command, env=os.environ | env, check=False).returncode
     if revision() > 1:
         used.touch()
     sys.exit(status)

@@ -44,15 +44,15 @@ PANELS = (
 )
 
 
-def text(x: float, y: float, words: str, anchor: str = "start") -> str:
+def text(x: float, y: float, label: str, anchor: str = "start") -> str:
     """A label."""
-    return f'<text x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}">{words}</text>'
+    return f'<text x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}">{label}</text>'
 
 
 def polyline(points: list[tuple[float, float]], colour: str, width: float = 1) -> str:
     """A line through these points."""
-    places = " ".join(f"{x:.1f},{y:.1f}" for x, y in points)
-    return f'<polyline points="{places}" fill="none" stroke="{colour}" stroke-width="{width}" stroke-linejoin="round"/>'
+    coordinates = " ".join(f"{x:.1f},{y:.1f}" for x, y in points)
+    return f'<polyline points="{coordinates}" fill="none" stroke="{colour}" stroke-width="{width}" stroke-linejoin="round"/>'
 
 
 def tick_step(highest: float, ticks: int) -> float:
@@ -67,19 +67,19 @@ def draw_panel(panel: Panel, minutes: list[float], values: list[float]) -> Itera
     step = tick_step(highest, 4)
     ticks = math.ceil(highest / step)
 
-    def place(minute: float, value: float) -> tuple[float, float]:
+    def to_point(minute: float, value: float) -> tuple[float, float]:
         return LEFT + (RIGHT - LEFT) * minute / minutes[-1], BOTTOM - (BOTTOM - TOP) * value / (ticks * step)
 
     yield f'<g font-weight="bold">{text(LEFT, TOP - 10, panel.title)}</g>'
     for tick in range(ticks + 1):
-        _, y = place(0, tick * step)
+        _, y = to_point(0, tick * step)
         yield polyline([(LEFT, y), (RIGHT, y)], FAINT)
         yield text(LEFT - 6, y + 4, f"{tick * step:,g}", "end")
     minute_step = tick_step(minutes[-1], 7)
     for tick in range(int(minutes[-1] / minute_step) + 1):
-        x, _ = place(tick * minute_step, 0)
+        x, _ = to_point(tick * minute_step, 0)
         yield text(x, BOTTOM + 15, f"{tick * minute_step:g}", "middle")
-    yield polyline(list(map(place, minutes, values)), panel.colour)
+    yield polyline(list(map(to_point, minutes, values)), panel.colour)
     if panel.is_total:
         return
     medians = []
@@ -88,7 +88,7 @@ def draw_panel(panel: Panel, minutes: list[float], values: list[float]) -> Itera
         part = slice((quarter - 1) * len(values) // 4, quarter * len(values) // 4)
         median = statistics.median_high(values[part])
         medians.append(median)
-        yield polyline([place(minutes[part][0], median), place(minutes[part][-1], median)], MEDIAN, 3)
+        yield polyline([to_point(minutes[part][0], median), to_point(minutes[part][-1], median)], MEDIAN, 3)
     before, after = medians
     yield text(RIGHT, TOP - 10, f"{round(before, 1):g} to {round(after, 1):g} ({after / before - 1:+.1%})", "end")
 

@@ -27,17 +27,17 @@ def main() -> None:
     """Responds to each command. The lease is also named after a failure, so that the caller can revoke it."""
     lock: Any = None
     for command in map(json.loads, sys.stdin):
-        acquires = command["do"] == "acquire"
+        is_acquire = command["do"] == "acquire"
         try:
-            if acquires:
+            if is_acquire:
                 lock = new_lock(command)
-            succeeded = lock.acquire(command["patience"]) if acquires else lock.release()
+            succeeded = lock.acquire(command["patience"]) if is_acquire else lock.release()
         # The library takes the error of a broken watch, or an empty response, for an event.
         except (etcd3.exceptions.Etcd3Exception, grpc.RpcError, AttributeError, IndexError):
             succeeded = False
         lease = lock.lease.id if lock and lock.lease else 0
         print(json.dumps({"Succeeded": succeeded, "Key": lock.key if lock else "", "Lease": lease}), flush=True)
-        if lock and not (acquires and succeeded):
+        if lock and not (is_acquire and succeeded):
             # Otherwise its watch would call a dead member without a pause.
             lock.etcd_client.close()
             lock = None

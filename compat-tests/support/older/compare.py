@@ -69,7 +69,7 @@ def read(folder: str, test: str) -> Steps:
         for step in ("\n" + path.read_text(errors="replace")).split("\n# ")[1:]:
             name, *lines = step.split("\n")
             name = subtest + re.sub(r"^\d\d+ ", "", name)
-            steps[name, seen[name]] = {at: value for at, _, value in (line.partition(": ") for line in lines if line)}
+            steps[name, seen[name]] = {field: value for field, _, value in (line.partition(": ") for line in lines if line)}
             seen[name] += 1
     return steps
 
@@ -83,7 +83,7 @@ def contains(new: object, old: object) -> bool:
     return old == new
 
 
-def keeps(new: str, old: str) -> bool:
+def is_compatible(new: str, old: str) -> bool:
     """Whether two lines are equal, except for fields that were added to their JSON."""
     (new_start, _, new_rest), (old_start, _, old_rest) = (line.removesuffix("<end>").partition("{") for line in (new, old))
     try:
@@ -100,7 +100,7 @@ def losses(old: Steps, new: Steps) -> Iterator[str]:
         for path, value in lines.items():
             # An added header moves the later lines of a text.
             candidates = new[step].values() if path.startswith("line ") else [new[step].get(path, "")]
-            if not any(keeps(candidate, value) for candidate in candidates):
+            if not any(is_compatible(candidate, value) for candidate in candidates):
                 yield f"{step[0]} | {path} | {value} => {new[step].get(path, '(absent)')}"
 
 

@@ -88,8 +88,8 @@ class Application:
         """A waiting lock writes no key, so only its watch shows that it has begun to wait."""
         add_watch = client.add_watch_callback
 
-        def add_and_report(*arguments: Any, **options: Any) -> Any:
-            watch_id = add_watch(*arguments, **options)
+        def add_and_report(*args: Any, **options: Any) -> Any:
+            watch_id = add_watch(*args, **options)
             self.report("waiter", "waiting")
             return watch_id
 
@@ -104,9 +104,9 @@ def main() -> None:
     for line in sys.stdin:
         command, *fields = line.rstrip("\n").split("\t")
         if command == "start":
-            one = Application(*fields)
-            for work in (one.calls, one.watch, one.lease, one.lock, one.waiter):
-                threading.Thread(target=one.hold, args=(work.__name__, work), daemon=True).start()
+            app = Application(*fields)
+            for work in (app.calls, app.watch, app.lease, app.lock, app.waiter):
+                threading.Thread(target=app.hold, args=(work.__name__, work), daemon=True).start()
 
 
 if __name__ == "__main__":
