@@ -10,7 +10,7 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-func TestCompactionKeepsCompactRevisionAndRejectsOlderReads(t *testing.T) {
+func TestCompactionMovesTheFloorAndKeepsWhatIsReadableAtIt(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		PutFruits(c) // up to revision 13
 		at := func(revision int64) *pb.CompactionRequest { return &pb.CompactionRequest{Revision: revision} }
@@ -41,7 +41,7 @@ func TestCompactionKeepsCompactRevisionAndRejectsOlderReads(t *testing.T) {
 	})
 }
 
-func TestCompactionOfFreshStoreAcceptsRevisionZero(t *testing.T) {
+func TestCompactionOfAStoreNeverCompactedStartsBelowZero(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		Refuse(c, "negative", c.KV.Compact, &pb.CompactionRequest{Revision: -1}, codes.OutOfRange, CompactedText)
 		Ask(c, "at 0", c.KV.Compact, &pb.CompactionRequest{})
@@ -52,7 +52,7 @@ func TestCompactionOfFreshStoreAcceptsRevisionZero(t *testing.T) {
 	})
 }
 
-func TestCompactRevisionSurvivesRestart(t *testing.T) {
+func TestCompactionFloorOutlivesARestart(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		PutFruits(c)
 		Ask(c, "compact", c.KV.Compact, &pb.CompactionRequest{Revision: 9, Physical: true})

@@ -35,7 +35,7 @@ func timeToLive(c *Case, step string, id int64, began time.Time, atMost int64) {
 	c.Record(step, answer)
 }
 
-func TestLeaseGrantUsesGivenOrGeneratedID(t *testing.T) {
+func TestLeaseGrantTakesOwnAndGivenIds(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		grant := c.Lease.LeaseGrant
 		for _, id := range []int64{1, -1, 4711, math.MaxInt64, math.MinInt64} {
@@ -126,7 +126,7 @@ func TestLeaseListIsOrderedByExpiry(t *testing.T) {
 	})
 }
 
-func TestLeaseKeepAliveAnswersEveryStreamRequest(t *testing.T) {
+func TestLeaseKeepAliveAnswersEachRequestOfTheStream(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Grant(5, 60)
 		stream, err := c.Lease.LeaseKeepAlive(c.Context())
@@ -221,7 +221,7 @@ func TestLeaseKeptAliveDoesNotExpire(t *testing.T) {
 	})
 }
 
-func TestLeasesSurviveRestartWithFullTTL(t *testing.T) {
+func TestLeasesOutliveARestartWithTheirFullTTL(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Grant(5, 100)
 		c.Grant(6, 200)
@@ -242,7 +242,7 @@ func TestLeasesSurviveRestartWithFullTTL(t *testing.T) {
 	})
 }
 
-func TestLeaseMinTTLFollowsElectionTimeout(t *testing.T) {
+func TestLeaseMinimumFollowsTheElectionTimeout(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		answer := Ask(c, "raised", c.Lease.LeaseGrant, &pb.LeaseGrantRequest{ID: 1, TTL: 1})
 		if answer.TTL != 5 {

@@ -16,7 +16,7 @@ const (
 	leaseNotFound = "etcdserver: requested lease not found"
 )
 
-func TestFreshStoreHasRevisionOneAndFirstWriteGetsTwo(t *testing.T) {
+func TestAFreshStoreHasRevisionOneAndTheFirstWriteGetsTwo(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		if empty := c.Everything("fresh"); empty.Header.Revision != 1 {
 			c.Errorf("fresh store at revision %d", empty.Header.Revision)
@@ -30,7 +30,7 @@ func TestFreshStoreHasRevisionOneAndFirstWriteGetsTwo(t *testing.T) {
 	})
 }
 
-func TestPutHonorsIgnoreValueIgnoreLeaseAndPrevKV(t *testing.T) {
+func TestPutOptionsKeepValueOrLeaseAndShowThePreviousPair(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		a, put := []byte("a"), c.KV.Put
 		c.Grant(10, 600)
@@ -53,7 +53,7 @@ func TestPutHonorsIgnoreValueIgnoreLeaseAndPrevKV(t *testing.T) {
 	})
 }
 
-func TestPutRejectsInvalidRequests(t *testing.T) {
+func TestPutRefusesWhatContradictsItself(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Put("a", "1")
 		a, v := []byte("a"), []byte("v")
@@ -82,7 +82,7 @@ func TestPutRejectsInvalidRequests(t *testing.T) {
 	})
 }
 
-func TestDeleteReturnsCountAndOptionalPrevKVs(t *testing.T) {
+func TestDeleteCountsWhatItFoundAndNamesItOnRequest(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		del := c.KV.DeleteRange
 		for _, key := range []string{"a", "b", "ba", "c", "d", "e", "f"} {
@@ -107,7 +107,7 @@ func TestDeleteReturnsCountAndOptionalPrevKVs(t *testing.T) {
 	})
 }
 
-func TestDeletesWithoutMatchCreateRaftEntries(t *testing.T) {
+func TestDeletesWithoutAMatchAreRaftEntries(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		AwaitSettled(c)
 		c.Put("a", "1")

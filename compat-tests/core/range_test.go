@@ -17,7 +17,7 @@ const (
 	badSort  = "etcdserver: invalid sort option"
 )
 
-func TestRangeBoundsSelectKeyRangeOrAllKeys(t *testing.T) {
+func TestRangeBoundsNameOneKeyARangeOrEverything(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		for _, key := range []string{"a", "a\x00", "a\x00\x00", "ab", "b", "c", "\x00", "\x00\x01", "\xff", "\xff\xff"} {
 			c.Put(key, key)
@@ -68,7 +68,7 @@ func ordered(c *Case, suffix string, request *pb.RangeRequest) {
 	c.RecordUnder(fmt.Sprintf("%v %v limit %d%s", request.SortTarget, request.SortOrder, request.Limit, suffix), answer)
 }
 
-func TestRangeWithoutSortOrderFetchesLimitPlusOneThenSorts(t *testing.T) {
+func TestRangeSortedWithoutAnOrderFetchesLimitPlusOneByKeyThenSorts(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		for _, key := range []string{"d", "c", "b", "a"} {
 			c.Put(key, "1")
@@ -131,7 +131,7 @@ func TestRangeFiltersByRevisionAfterCounting(t *testing.T) {
 	})
 }
 
-func TestRangeAtRevisionReturnsHistoricalData(t *testing.T) {
+func TestRangeAtARevisionShowsThatRevision(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		PutFruits(c)
 		for revision := int64(1); revision <= 13; revision++ {
@@ -160,7 +160,7 @@ func TestRangeAtRevisionReturnsHistoricalData(t *testing.T) {
 	})
 }
 
-func TestRangeKeysOnlyOmitsValues(t *testing.T) {
+func TestRangeKeysOnlyLeavesTheValueOut(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		PutFruits(c)
 		one := &pb.RangeRequest{Key: []byte("cherry"), KeysOnly: true}
@@ -213,7 +213,7 @@ func TestRangeStreamSendsKeysInChunksAndTheHeaderLast(t *testing.T) {
 	})
 }
 
-func TestRangeStreamChunksByEncodedSize(t *testing.T) {
+func TestRangeStreamChunksFollowTheEncodedSize(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		for i := range 40 {
 			c.Put(fmt.Sprintf("k%03d", i), string(make([]byte, 100_000)))
@@ -230,7 +230,7 @@ func TestRangeStreamChunksByEncodedSize(t *testing.T) {
 	})
 }
 
-func TestRangeStreamRejectsInvalidAndUnsupportedRequests(t *testing.T) {
+func TestRangeStreamRefusesWhatItCannotSendInChunks(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Put("k", "1")
 		c.Put("k", "2")
@@ -264,7 +264,7 @@ func TestRangeStreamRejectsInvalidAndUnsupportedRequests(t *testing.T) {
 
 // With more keys than one chunk etcd repeats and loses keys here, or sends one chunk of any size, so
 // only the other server is asked.
-func TestRangeStreamWithSortTargetOrNegativeLimitMatchesRange(t *testing.T) {
+func TestRangeStreamWithASortTargetOrANegativeLimitSendsWhatRangeAnswers(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		for i := range 50 {
 			c.Put(fmt.Sprintf("k%02d", 49-i), string(make([]byte, 50_000)))

@@ -17,7 +17,7 @@ const (
 	tooManyOps = "etcdserver: too many operations in txn request"
 )
 
-func TestTxnWritesShareOneRevisionAndReadsSeeEarlierWrites(t *testing.T) {
+func TestTxnWritesShareOneRevisionAndReadWhatWasWrittenBefore(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Put("a", "0")
 		c.Put("b", "0")
@@ -37,7 +37,7 @@ func TestTxnWritesShareOneRevisionAndReadsSeeEarlierWrites(t *testing.T) {
 	})
 }
 
-func TestTxnWithoutChangesKeepsRevision(t *testing.T) {
+func TestTxnThatChangesNothingKeepsTheRevision(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Put("a", "0")
 		for name, request := range map[string]*pb.TxnRequest{
@@ -60,7 +60,7 @@ func TestTxnWithoutChangesKeepsRevision(t *testing.T) {
 	})
 }
 
-func TestTxnRangeOptionsMatchPlainRange(t *testing.T) {
+func TestTxnRangeOptionsWorkAsOutside(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		PutFruits(c)
 		sorted := AllKeys()
@@ -81,7 +81,7 @@ func TestTxnRangeOptionsMatchPlainRange(t *testing.T) {
 	})
 }
 
-func TestTxnValidatesAgainstStateBeforeTxn(t *testing.T) {
+func TestTxnChecksEverythingAgainstTheStateBefore(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Put("a", "0")
 		at := func(revision int64) *pb.RequestOp {
@@ -128,7 +128,7 @@ func TestTxnValidatesAgainstStateBeforeTxn(t *testing.T) {
 	})
 }
 
-func TestTxnRejectsTooManyOperations(t *testing.T) {
+func TestTxnRefusesMoreOperationsThanAllowed(t *testing.T) {
 	many := func(n int) (ops []*pb.RequestOp) {
 		for i := range n {
 			ops = append(ops, OpPut(fmt.Sprintf("k%04d", i), ""))
@@ -172,7 +172,7 @@ func TestMaxTxnOpsFlagSetsTheLimit(t *testing.T) {
 	}, "--max-txn-ops", "3")
 }
 
-func TestTxnDuplicateKeyDetection(t *testing.T) {
+func TestTxnDuplicateKeyTable(t *testing.T) {
 	k := func() *pb.RequestOp { return OpPut("k", "v") }
 	group := func(ops ...*pb.RequestOp) *pb.RequestOp { return OpTxn(TxnOf(ops...)) }
 	either := func(a, b []*pb.RequestOp) *pb.TxnRequest { return &pb.TxnRequest{Success: a, Failure: b} }
@@ -271,7 +271,7 @@ func TestTxnComparesEveryTargetWithEveryOperator(t *testing.T) {
 	})
 }
 
-func TestTxnRangeCompareChecksEveryKey(t *testing.T) {
+func TestTxnComparesARangeByEveryKeyInIt(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Put("a", "1")
 		c.Put("b", "1")
@@ -311,7 +311,7 @@ func TestTxnRangeCompareChecksEveryKey(t *testing.T) {
 	})
 }
 
-func TestTxnDeleteThenIgnoreValuePutDoesNotCrash(t *testing.T) {
+func TestTxnDeleteThenPutThatKeepsTheValueIsNoCrash(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Put("a", "1")
 		request := TxnOf(OpDelete("a", "\x00"), OpPutWith(&pb.PutRequest{Key: []byte("a"), IgnoreValue: true}))
@@ -326,7 +326,7 @@ func TestTxnDeleteThenIgnoreValuePutDoesNotCrash(t *testing.T) {
 
 // After a conflict, an apiserver waits until its cache has the revision in the header of the failed transaction. So that
 // must not be older than any write that was in the way, and not newer than the store.
-func TestTxnFailureRevisionCoversAllAcknowledgedWrites(t *testing.T) {
+func TestAFailedTxnWithoutElseSaysARevisionThatHasAllAcknowledgedWrites(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		revision := c.Put("a", "0").Header.Revision
 		stale := &pb.TxnRequest{Compare: []*pb.Compare{CompareVersion("a", pb.Compare_EQUAL, 0)}, Success: []*pb.RequestOp{OpPut("a", "x")}}

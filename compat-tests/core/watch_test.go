@@ -14,7 +14,7 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-func TestWatchSendsOneResponsePerLiveRevision(t *testing.T) {
+func TestWatchSendsLiveChangesOneRevisionAResponse(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Put("before", "1")
 		s := c.OpenWatch()
@@ -43,7 +43,7 @@ func TestWatchSendsOneResponsePerLiveRevision(t *testing.T) {
 	})
 }
 
-func TestWatchMatchesSingleKeyRangeAndZeroKey(t *testing.T) {
+func TestWatchOfOneKeyARangeAndTheZeroKey(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		s := c.OpenWatch()
 		for i, r := range []*pb.WatchCreateRequest{
@@ -111,7 +111,7 @@ func TestWatchIdsAreChosenLowestFirstAndNeverReused(t *testing.T) {
 	})
 }
 
-func TestRejectedWatchKeepsStreamOpen(t *testing.T) {
+func TestWatchThatIsRefusedLeavesTheStreamAlive(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Put("a", "1")
 		s := c.OpenWatch()
@@ -135,7 +135,7 @@ func TestRejectedWatchKeepsStreamOpen(t *testing.T) {
 	})
 }
 
-func TestWatchFromPastRevisionSendsHistoryFirst(t *testing.T) {
+func TestWatchFromThePastSendsHistoryFirst(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		PutFruits(c)
 		for start := int64(1); start <= 13; start += 3 {
@@ -156,7 +156,7 @@ func TestWatchFromPastRevisionSendsHistoryFirst(t *testing.T) {
 	})
 }
 
-func TestWatchFromFutureRevisionWaitsForIt(t *testing.T) {
+func TestWatchFromTheFutureIsSilentUntilThen(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Put("a", "1")
 		s := c.OpenWatch()
@@ -183,7 +183,7 @@ func TestWatchFromFutureRevisionWaitsForIt(t *testing.T) {
 	})
 }
 
-func TestWatchBelowCompactRevisionIsCanceled(t *testing.T) {
+func TestWatchBelowTheFloorIsCancelledWithTheFloor(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		PutFruits(c)
 		Call(c, c.KV.Compact, &pb.CompactionRequest{Revision: 8})
@@ -210,7 +210,7 @@ func TestWatchBelowCompactRevisionIsCanceled(t *testing.T) {
 	})
 }
 
-func TestWatchReturnsPrevKV(t *testing.T) {
+func TestWatchShowsThePairBefore(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		s := c.OpenWatch()
 		r := WatchAll()
@@ -247,7 +247,7 @@ func TestWatchReturnsPrevKV(t *testing.T) {
 	})
 }
 
-func TestWatchFiltersDropPutsOrDeletes(t *testing.T) {
+func TestWatchFiltersPutsOrDeletesOut(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		names := []string{"no put", "no delete", "neither", "unknown", "no put twice"}
 		streams := map[string]*Stream{}
@@ -331,7 +331,7 @@ func TestWatchFragmentsALargeRevisionOnRequest(t *testing.T) {
 	})
 }
 
-func TestWatchDeliversLargeHistory(t *testing.T) {
+func TestWatchOfALargeHistoryIsComplete(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		for i := range 40 {
 			c.Put(fmt.Sprintf("big%02d", i), string(make([]byte, 90_000)))
@@ -378,7 +378,7 @@ func TestWatchProgressIsAnsweredOnlyWhenAllWatchersAreInSync(t *testing.T) {
 	})
 }
 
-func TestWatchProgressNotifyCarriesCurrentRevision(t *testing.T) {
+func TestWatchProgressNotifyCarriesTheRevisionReached(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		s := c.OpenWatch()
 		r := WatchKey("quiet")
@@ -395,7 +395,7 @@ func TestWatchProgressNotifyCarriesCurrentRevision(t *testing.T) {
 	}, "--watch-progress-notify-interval", "300ms")
 }
 
-func TestWatchSurvivesHalfCloseAndEndsOnCancel(t *testing.T) {
+func TestWatchGoesOnAfterHalfCloseAndEndsWithItsCall(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		s := c.OpenWatch()
 		s.Create("created", WatchKey("a"))
@@ -407,7 +407,7 @@ func TestWatchSurvivesHalfCloseAndEndsOnCancel(t *testing.T) {
 	})
 }
 
-func TestWatchStreamDeliversToManyWatchers(t *testing.T) {
+func TestWatchOfManyWatchersOnOneStreamDeliversToEach(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		const watchers = 300
 		s := c.OpenWatch()
@@ -468,7 +468,7 @@ func TestWatchResumesWhereAnotherStreamStopped(t *testing.T) {
 	})
 }
 
-func TestSlowWatcherLosesNoEvents(t *testing.T) {
+func TestASlowWatcherLosesNothing(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		const writes = 2000
 		ctx, cancel := context.WithCancel(c.T.Context())
@@ -495,7 +495,7 @@ func TestSlowWatcherLosesNoEvents(t *testing.T) {
 	})
 }
 
-func TestUnreadBurstOfLargeEventsSurvivesCompaction(t *testing.T) {
+func TestABurstOfLargeEventsThatIsNotReadOutlivesACompaction(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		const last = 101
 		// With a fixed window, the client's library buffers almost nothing.

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-func TestClosedLoopSendsExactRequestCount(t *testing.T) {
+func TestAClosedLoopMakesAsManyRequestsAsAsked(t *testing.T) {
 	var seen [1000]atomic.Bool
 	o := drive(context.Background(), workload{clients: 7, total: int64(len(seen)),
 		request: func(_ context.Context, _ int, n int64, _ time.Time) error {
@@ -22,7 +22,7 @@ func TestClosedLoopSendsExactRequestCount(t *testing.T) {
 	}
 }
 
-func TestOpenLoopMeasuresLatencyFromDueTime(t *testing.T) {
+func TestAnOpenLoopCountsFromWhenARequestWasDue(t *testing.T) {
 	// One client whose first request takes until the last one is due: all of them are late.
 	const total, rate = 20, 2000.0
 	w := workload{clients: 1, total: total, rate: rate}
@@ -44,7 +44,7 @@ func TestOpenLoopMeasuresLatencyFromDueTime(t *testing.T) {
 	}
 }
 
-func TestPacerSchedulesRequestsInBatchesAtTargetRate(t *testing.T) {
+func TestRequestsAreDueAtTheRateInBunchesThatThePacerCanKeep(t *testing.T) {
 	slow, fast := workload{rate: 1000}, workload{rate: 20_000}
 	if got := slow.due(7); got != 7*time.Millisecond {
 		t.Errorf("at 1,000 a second the 7th is due at %v", got)
@@ -57,7 +57,7 @@ func TestPacerSchedulesRequestsInBatchesAtTargetRate(t *testing.T) {
 	}
 }
 
-func TestDriverStopsAfterTooManyErrors(t *testing.T) {
+func TestAfterManyErrorsALoadEnds(t *testing.T) {
 	o := drive(context.Background(), workload{clients: 2,
 		request: func(context.Context, int, int64, time.Time) error { return errors.New("no") }})
 	if o.errors < errorsMax || o.operations != 0 || o.first == nil {

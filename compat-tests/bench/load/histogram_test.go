@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-func TestDurationFallsIntoFirstBucketThatCoversIt(t *testing.T) {
+func TestEveryDurationFallsIntoTheBucketThatEndsAtOrAfterIt(t *testing.T) {
 	for _, d := range []time.Duration{0, 1, 63, 64, 65, 127, 128, 1000, time.Millisecond, time.Hour, math.MaxInt64} {
 		b := bucketOf(d)
 		if upperEdge(b) < d || (b > 0 && upperEdge(b-1) >= d) {
@@ -20,7 +20,7 @@ func TestDurationFallsIntoFirstBucketThatCoversIt(t *testing.T) {
 	}
 }
 
-func TestQuantileErrorIsAtMostOneSixtyFourth(t *testing.T) {
+func TestAQuantileIsWithinASixtyFourthOfTheTrueOne(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 0))
 	var h histogram
 	all := make([]time.Duration, 10_000)
@@ -37,7 +37,7 @@ func TestQuantileErrorIsAtMostOneSixtyFourth(t *testing.T) {
 	}
 }
 
-func TestMergedHistogramsEqualCombinedHistogram(t *testing.T) {
+func TestMergedHistogramsAreAsOneThatSawAll(t *testing.T) {
 	var one, odd, even histogram
 	for i := range 1000 {
 		d := time.Duration(i * i)
@@ -54,7 +54,7 @@ func TestMergedHistogramsEqualCombinedHistogram(t *testing.T) {
 	}
 }
 
-func TestEmptyHistogramQuantileIsZero(t *testing.T) {
+func TestAnEmptyHistogramHasNoQuantile(t *testing.T) {
 	var h histogram
 	if got := h.quantile(0.5); got != 0 {
 		t.Errorf("got %d", got)

@@ -7,7 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestLossesOptionCountsErrorsAsLost(t *testing.T) {
+func TestWithLossesAFailureIsAFigure(t *testing.T) {
 	for _, losses := range []bool{false, true} {
 		b := &bench{settings: &settings{losses: losses}}
 		err := b.measure("part", func() *outcome {
@@ -23,7 +23,7 @@ func TestLossesOptionCountsErrorsAsLost(t *testing.T) {
 	}
 }
 
-func TestChooseMembersSelectsLeaderOrFollowers(t *testing.T) {
+func TestClientsGoToTheMembersThatWereChosen(t *testing.T) {
 	for members, want := range map[string]int{"": 3, "leader": 1, "followers": 2} {
 		b := &bench{settings: &settings{members: members, endpoints: []string{"leader", "one", "other"}}}
 		if err := b.chooseMembers(); err != nil || len(b.endpoints) != want {

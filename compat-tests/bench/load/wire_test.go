@@ -21,7 +21,7 @@ func received(t *testing.T, into *message, answer *pb.WatchResponse) []event {
 	return events
 }
 
-func TestWatchEventsAreDecodedInOrder(t *testing.T) {
+func TestEventsOfAMessageAreReadInTheirOrder(t *testing.T) {
 	var m message
 	answer := &pb.WatchResponse{Header: &pb.ResponseHeader{ClusterId: 1 << 63, Revision: 9}, WatchId: 3}
 	for i := range 3 {
@@ -41,7 +41,7 @@ func TestWatchEventsAreDecodedInOrder(t *testing.T) {
 	}
 }
 
-func TestWatchCreatedAndCanceledFlagsAreDecoded(t *testing.T) {
+func TestAMessageSaysWhetherAWatcherWasCreatedOrCancelled(t *testing.T) {
 	var m message
 	received(t, &m, &pb.WatchResponse{Created: true})
 	if !m.created || m.canceled {
@@ -53,14 +53,14 @@ func TestWatchCreatedAndCanceledFlagsAreDecoded(t *testing.T) {
 	}
 }
 
-func TestTruncatedMessageFails(t *testing.T) {
+func TestACutMessageIsAnError(t *testing.T) {
 	m := message{raw: raw{[]byte{responseEvents<<3 | 2, 5, 0}}}
 	if err := m.read(func(event) error { return nil }); err == nil {
 		t.Error("no error")
 	}
 }
 
-func TestKeysInRangeResponsesAreCounted(t *testing.T) {
+func TestKeysOfAnswersAreCounted(t *testing.T) {
 	answer := &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: 9}, Count: 7,
 		Kvs: []*mvccpb.KeyValue{{Key: []byte("a")}, {Key: []byte("b"), Value: []byte("v")}}}
 	whole, err := proto.Marshal(answer)

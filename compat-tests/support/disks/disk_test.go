@@ -16,7 +16,7 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-func TestInjectedSyncErrorReachesChildProcess(t *testing.T) {
+func TestASyncOfAnotherProgramFailsWhenItsDiskSaysSo(t *testing.T) {
 	program, err := exec.LookPath("sync")
 	if err != nil {
 		t.Fatal("coreutils' sync is what syncs here: ", err)
@@ -34,7 +34,7 @@ func TestInjectedSyncErrorReachesChildProcess(t *testing.T) {
 	}
 }
 
-func TestWALAndStoreSyncsFailIndependently(t *testing.T) {
+func TestTheLogAndTheStoreCanFailEachAlone(t *testing.T) {
 	folder := t.TempDir()
 	paths := map[Files]string{Log: filepath.Join(folder, "wal", "0.wal"), Store: filepath.Join(folder, "snap", "db")}
 	d := New()

@@ -16,7 +16,7 @@ func transcript(steps map[string][]Line) *Transcript {
 	return t
 }
 
-func TestCompareFindsEveryDifferenceKind(t *testing.T) {
+func TestEveryKindOfDifferenceIsFound(t *testing.T) {
 	etcd := transcript(map[string][]Line{
 		"same": {{"a", "1"}}, "value": {{"a", "1"}}, "line": {{"a", "1"}, {"b", "2"}}, "extra": {}, "only etcd": {},
 	})
@@ -41,7 +41,7 @@ func TestCompareFindsEveryDifferenceKind(t *testing.T) {
 	}
 }
 
-func TestRenderIncludesEveryPresentField(t *testing.T) {
+func TestAMessageIsRenderedWithEveryFieldThatIsThere(t *testing.T) {
 	answer := &pb.RangeResponse{Header: &pb.ResponseHeader{}, Count: 2, Kvs: []*mvccpb.KeyValue{
 		{Key: []byte("a"), ModRevision: 5}, {Key: []byte{0xff}, Value: []byte("v")}}}
 	answer.ProtoReflect().SetUnknown([]byte{0x98, 0x06, 0x01})
@@ -57,7 +57,7 @@ func TestRenderIncludesEveryPresentField(t *testing.T) {
 	}
 }
 
-func TestTranscriptMasksIDsOnlyInIDFields(t *testing.T) {
+func TestNamesReplaceIdsOnlyWhereIdsStand(t *testing.T) {
 	transcript := &Transcript{names: map[string]string{"7": "<lease>", "127.0.0.1:2379": "<client>"}, term: 2}
 	transcript.add("step", []Line{{"ID", "7"}, {"count", "7"}, {"raft_term", "4"}, {"url", "http://127.0.0.1:2379/x"}})
 	want := []Line{{"ID", "<lease>"}, {"count", "7"}, {"raft_term", "start+2"}, {"url", "http://<client>/x"}}
@@ -68,7 +68,7 @@ func TestTranscriptMasksIDsOnlyInIDFields(t *testing.T) {
 	}
 }
 
-func TestDifferencesFileIsWellFormed(t *testing.T) {
+func TestTheListOfDifferencesIsWellFormed(t *testing.T) {
 	rules, err := loadRules()
 	require.NoError(t, err)
 	if allowed(rules, "TestAny", Difference{"01 status", "dbSize", "1", "2"}) == nil {
