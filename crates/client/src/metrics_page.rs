@@ -34,8 +34,11 @@ pub async fn metrics_page(
     if !response.status().is_success() {
         return Err(io::Error::other(format!("/metrics responded with {}", response.status())));
     }
-    let date =
-        response.headers().get(header::DATE).and_then(|it| it.to_str().ok()).map(str::to_owned);
+    let date = response
+        .headers()
+        .get(header::DATE)
+        .and_then(|value| value.to_str().ok())
+        .map(str::to_owned);
     let body = timeout(RESPONSE_TIMEOUT, Limited::new(response, PAGE_BYTES_MAX).collect()).await?;
     let body = body.map_err(io::Error::other)?.to_bytes();
     Ok(MetricsPage { text: String::from_utf8(body.into()).map_err(io::Error::other)?, date })

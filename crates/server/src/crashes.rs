@@ -38,7 +38,7 @@ impl<D: Disk> CrashRecord<D> {
     }
 
     /// Called when the member has stopped in an orderly way.
-    pub(crate) fn end_run(&self) {
+    pub(crate) fn record_clean_stop(&self) {
         let _ = self.disk.remove(&self.path);
     }
 

@@ -72,19 +72,28 @@ impl Member {
                 && probe.header().zip(cluster_id).is_none_or(|(header, id)| header.cluster_id == id)
         };
         let mut member = Self { listed, probe: Probe::default(), is_displaced: false };
-        let rank = |it: &&Probe| {
-            (it.responds(), !it.is_proxy(), it.status.is_some(), !it.is_balanced, it.is_given)
+        let rank = |probe: &&Probe| {
+            (
+                probe.responds(),
+                !probe.is_proxy(),
+                probe.status.is_some(),
+                !probe.is_balanced,
+                probe.is_given,
+            )
         };
         // A separate HTTP-only port does not show how the member appears to gRPC clients, so use that port only if the
         // member has no other known URL.
         let at_url = probes.iter().find(|probe| member.has_url(&probe.url));
-        let is_for_clients = |it: &&Probe| {
-            it.responds() || it.header().is_some() || at_url.is_none() || member.has_url(&it.url)
+        let is_for_clients = |probe: &&Probe| {
+            probe.responds()
+                || probe.header().is_some()
+                || at_url.is_none()
+                || member.has_url(&probe.url)
         };
         let best_probe =
             probes.iter().filter(is_this_member).filter(is_for_clients).max_by_key(rank);
         member.is_displaced =
-            best_probe.is_none() && at_url.is_some_and(|it| it.member_id().is_some());
+            best_probe.is_none() && at_url.is_some_and(|probe| probe.member_id().is_some());
         let mut probe = best_probe.or(at_url).cloned().unwrap_or_default();
         if member.is_displaced {
             let failure =
@@ -95,7 +104,8 @@ impl Member {
             // count as unreachable.
             probe.failure.take_if(|failure| *failure != Failure::Refused);
         } else if probe.scrape().is_none()
-            && let Some(http) = probes.iter().filter(is_this_member).find(|it| it.serves_metrics())
+            && let Some(http) =
+                probes.iter().filter(is_this_member).find(|other| other.serves_metrics())
         {
             probe.scrapes.clone_from(&http.scrapes);
             probe.scrape_error = None;
@@ -167,11 +177,16 @@ impl Member {
 impl Cluster {
     pub(crate) fn new(list: Option<&pb::MemberListResponse>, probes: Vec<Probe>) -> Self {
         let header = list.and_then(|list| list.header.as_ref());
-        let id = header.or_else(|| probes.iter().find_map(Probe::header)).map(|it| it.cluster_id);
+        let id = header
+            .or_else(|| probes.iter().find_map(Probe::header))
+            .map(|header| header.cluster_id);
         let listed =
             list.map_or_else(|| members_from_metrics(&probes), |list| list.members.clone());
-        let mut members: Vec<_> =
-            listed.into_iter().take(MEMBERS_MAX).map(|it| Member::new(it, id, &probes)).collect();
+        let mut members: Vec<_> = listed
+            .into_iter()
+            .take(MEMBERS_MAX)
+            .map(|listed| Member::new(listed, id, &probes))
+            .collect();
         members.sort_by_key(|member| (member.name(), member.id()));
         let now = jiff::Timestamp::now().as_second();
         Self { id, members, is_listed: list.is_some(), probes, now, shell: Shell::default() }
@@ -191,9 +206,10 @@ impl Cluster {
 
     /// Returns the leader reported by the member with the highest term, falling back to the metrics.
     pub(crate) fn leader(&self) -> Option<u64> {
-        let statuses = self.members.iter().filter_map(Member::status).filter(|it| it.leader != 0);
-        let is_leader = |it: &&Member| {
-            it.status().is_none() && it.probe.value("etcd_server_is_leader") == Some(1.0)
+        let statuses =
+            self.members.iter().filter_map(Member::status).filter(|status| status.leader != 0);
+        let is_leader = |member: &&Member| {
+            member.status().is_none() && member.probe.value("etcd_server_is_leader") == Some(1.0)
         };
         let reported_leader =
             statuses.max_by_key(|status| status.raft_term).map(|status| status.leader);
@@ -204,8 +220,8 @@ impl Cluster {
     pub(crate) fn stray_endpoints(&self) -> impl Iterator<Item = &Probe> {
         let is_known = |probe: &Probe| {
             let is_http_port =
-                |it: &Member| probe.serves_metrics() && probe.member_id() == Some(it.id());
-            self.members.iter().any(|it| it.probe.url == probe.url || is_http_port(it))
+                |member: &Member| probe.serves_metrics() && probe.member_id() == Some(member.id());
+            self.members.iter().any(|member| member.probe.url == probe.url || is_http_port(member))
         };
         self.probes
             .iter()
@@ -251,7 +267,10 @@ impl Cluster {
 
     /// Returns for how many seconds a member's process has run, by the member's own clock.
     pub(crate) fn uptime(&self, member: &Member) -> Option<u64> {
-        let start = member.scrape()?.value("process_start_time_seconds").filter(|it| *it > 0.0)?;
+        let start = member
+            .scrape()?
+            .value("process_start_time_seconds")
+            .filter(|seconds| *seconds > 0.0)?;
         // Use the smallest offset that fits, so that equal clocks need no correction.
         let offset = member.probe.clock.map_or(0.0, |clock| clock.min.max(0.0).min(clock.max));
         Some((self.now as f64 + offset - start).ceil() as u64)
@@ -270,8 +289,11 @@ impl Cluster {
             let field = |name| error.split_whitespace().find_map(|word| word.strip_prefix(name));
             Some((field("memberID:").unwrap_or("0").parse().ok()?, printable(field("alarm:")?)))
         };
-        let newest =
-            self.members.iter().filter_map(Member::status).max_by_key(|it| it.raft_applied_index);
+        let newest = self
+            .members
+            .iter()
+            .filter_map(Member::status)
+            .max_by_key(|status| status.raft_applied_index);
         newest
             .iter()
             .flat_map(|status| &status.errors)

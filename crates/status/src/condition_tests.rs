@@ -100,7 +100,7 @@ fn short_uptime_is_mentioned_without_crash_metric() {
         let report =
             with_third(serving(3, &format!("{metric}\nprocess_start_time_seconds {start}")));
         assert_eq!(
-            report.unseen.iter().any(|it| it.text.starts_with("Recent crashes of m3")),
+            report.unseen.iter().any(|unseen| unseen.text.starts_with("Recent crashes of m3")),
             expected
         );
         assert!(report.is_settled);

@@ -26,7 +26,7 @@ pub(crate) fn refused(id: u64) -> Probe {
 pub(crate) fn etcd(id: u64, version: &str, metrics: &str) -> Probe {
     let mut probe = serving(id, metrics);
     for scrape in probe.scrapes.iter_mut().flatten() {
-        Arc::get_mut(scrape).unwrap().samples.retain(|it| !it.name.starts_with("etched_"));
+        Arc::get_mut(scrape).unwrap().samples.retain(|sample| !sample.name.starts_with("etched_"));
     }
     probe.status.as_mut().unwrap().version = version.to_owned();
     probe
@@ -87,11 +87,13 @@ fn etcd_nospace_advice_compacts_only_if_needed_and_keeps_corrupt_alarm() {
             let mut probe = etcd(id, "3.7.0", full);
             let status = probe.status.as_mut().unwrap();
             status.db_size_in_use = in_use;
-            status.errors = alarms.iter().map(|it| format!("memberID:1 alarm:{it}")).collect();
+            status.errors =
+                alarms.iter().map(|alarm| format!("memberID:1 alarm:{alarm}")).collect();
             probe
         });
         let report = report("m", probes);
-        let command = &report.findings.iter().find(|it| it.id == "alarm-nospace").unwrap().command;
+        let command =
+            &report.findings.iter().find(|finding| finding.id == "alarm-nospace").unwrap().command;
         assert!(command.ends_with(expected), "{command}");
     }
 }
@@ -106,7 +108,7 @@ fn missing_compaction_on_etcd_is_reported_after_a_day_without_compact_command() 
         );
         let report = report("m", [1, 2, 3].map(|id| etcd(id, "3.7.0", &metrics)));
         assert_eq!(finding_ids(&report), expected);
-        assert!(report.findings.iter().all(|it| !it.command.contains("compact")));
+        assert!(report.findings.iter().all(|finding| !finding.command.contains("compact")));
     }
 }
 
@@ -285,7 +287,7 @@ fn link_failure_cause_comes_from_peer_metrics() {
         let unheard = |id| {
             let mut probe = serving(id, &failed);
             let latest = Arc::get_mut(&mut probe.scrapes.as_mut().unwrap()[1]).unwrap();
-            latest.samples.retain(|it| it.label("From") != "3");
+            latest.samples.retain(|sample| sample.label("From") != "3");
             probe
         };
         assert_eq!(finding_ids(&report("m", [unheard(1), unheard(2), refused(3)])), expected);
@@ -375,7 +377,9 @@ fn three_voters_with_a_learner_are_healthy() {
 fn etcd_member_data_integrity_is_listed_as_unchecked() {
     let report = with_third(etcd(3, "3.5.33", ""));
     assert_eq!(report.health, Health::Healthy);
-    assert!(report.unseen.iter().any(|it| it.text.starts_with("Damage to the data of m3:")));
+    assert!(
+        report.unseen.iter().any(|unseen| unseen.text.starts_with("Damage to the data of m3:"))
+    );
 }
 
 #[test]

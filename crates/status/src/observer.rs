@@ -98,7 +98,7 @@ impl Observer {
         let is_reported = || {
             let ids = [Condition::MemberSlow, Condition::LinkSlow, Condition::ClientFlood]
                 .map(Condition::id);
-            diagnose(&cluster).findings.iter().any(|it| ids.contains(&it.id))
+            diagnose(&cluster).findings.iter().any(|finding| ids.contains(&finding.id))
         };
         *self.suspicion.lock() = match before {
             Suspicion::Cleared(at) if at.elapsed() < CLEARED_TIME => before,
@@ -141,13 +141,15 @@ impl Observer {
                 || self.list.lock().clone().filter(|_| started_at.elapsed() >= LIST_WAIT);
             let list = newest_list(&probes).cloned().or_else(previous);
             for endpoint in list.iter().flat_map(|list| missing_endpoints(list, &probes)) {
-                if probers.len() < PROBERS_MAX && probers.iter().all(|it| *it.endpoint != endpoint)
+                if probers.len() < PROBERS_MAX
+                    && probers.iter().all(|prober| *prober.endpoint != endpoint)
                 {
                     probers.push(start(Arc::new(endpoint), None));
                 }
             }
             // Delays of this process can use up the window before a silent endpoint counts as hung.
-            let is_undecided = |it: &Probe| it.age < HANG && it.failure.is_none() && !it.responds();
+            let is_undecided =
+                |probe: &Probe| probe.age < HANG && probe.failure.is_none() && !probe.responds();
             let should_wait = probes.iter().any(is_undecided)
                 || started_at.elapsed() < self.max_wait && probes.iter().any(Probe::is_incomplete);
             let cluster = Cluster::new(list.as_ref(), probes);
@@ -195,8 +197,9 @@ async fn tick(probers: &[Arc<Prober>]) {
 fn missing_endpoints(list: &pb::MemberListResponse, probes: &[Probe]) -> Vec<Endpoint> {
     let is_found = |id| {
         // A metrics-only port returns no response header.
-        let is_this_member = |it: &Probe| it.header().is_some_and(|header| header.member_id == id);
-        probes.iter().any(|it| is_this_member(it) && !it.is_balanced && !it.is_proxy())
+        let is_this_member =
+            |probe: &Probe| probe.header().is_some_and(|header| header.member_id == id);
+        probes.iter().any(|probe| is_this_member(probe) && !probe.is_balanced && !probe.is_proxy())
     };
     let missing = list.members.iter().filter(|member| !is_found(member.id));
     let urls = missing.flat_map(|member| &member.client_ur_ls).take(PROBERS_MAX);

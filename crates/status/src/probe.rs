@@ -124,8 +124,11 @@ impl Probe {
     pub(crate) fn confirm_list(&mut self, started_at: Instant, ended_at: Instant) {
         let ids: BTreeSet<u64> =
             self.list.iter().flat_map(|list| &list.members).map(|member| member.id).collect();
-        let from =
-            self.membership.as_ref().filter(|it| it.ids == ids).map_or(ended_at, |it| it.from);
+        let from = self
+            .membership
+            .as_ref()
+            .filter(|known| known.ids == ids)
+            .map_or(ended_at, |known| known.from);
         self.membership = Some(Membership { ids, from, until: started_at });
     }
 
@@ -186,7 +189,7 @@ impl Probe {
     /// Returns the `state` and `reason` labels that etched reports for its current activity. Both are empty for etcd.
     pub(crate) fn phase(&self) -> (&str, &str) {
         let sample = self.positive("etched_member_state").next();
-        sample.map(|it| (it.label("state"), it.label("reason"))).unwrap_or_default()
+        sample.map(|sample| (sample.label("state"), sample.label("reason"))).unwrap_or_default()
     }
 
     /// Whether the probe is still waiting for its first status, its first linearizable read or its second metrics

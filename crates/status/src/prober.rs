@@ -77,8 +77,9 @@ impl Prober {
                     }
                     let clock =
                         page.date.and_then(|date| ClockOffset::from_date(&date, sent, received));
-                    probe.clock =
-                        clock.map(|it| probe.clock.map_or(it, |earlier| it.narrowed(earlier)));
+                    probe.clock = clock.map(|offset| {
+                        probe.clock.map_or(offset, |earlier| offset.narrowed(earlier))
+                    });
                     let first = probe
                         .scrapes
                         .take()
@@ -109,8 +110,9 @@ impl Prober {
                 Err(error) if error.kind() == ErrorKind::ConnectionRefused => None,
                 Err(error) => Some(error.to_string()),
             };
-            let failure =
-                reason.as_deref().map_or(Failure::Refused, |it| Failure::Other(printable(it)));
+            let failure = reason
+                .as_deref()
+                .map_or(Failure::Refused, |reason| Failure::Other(printable(reason)));
             self.update(|probe| (probe.failure, probe.has_responded) = (Some(failure), false));
             if let Some(reason) = reason
                 && let Some((reason, hint)) =
@@ -229,9 +231,9 @@ impl Prober {
         }
         probe.status_error = result.as_ref().err().map(|error| printable(&error.to_string()));
         let response = result?;
-        let millis = response.metadata().get(WRITE_PENDING).and_then(|it| it.to_str().ok());
+        let millis = response.metadata().get(WRITE_PENDING).and_then(|value| value.to_str().ok());
         probe.write_pending =
-            Duration::from_millis(millis.and_then(|it| it.parse().ok()).unwrap_or(0));
+            Duration::from_millis(millis.and_then(|text| text.parse().ok()).unwrap_or(0));
         let status = response.into_inner();
         probe.first_applied.get_or_insert(status.raft_applied_index);
         probe.status = Some(status);
@@ -286,7 +288,9 @@ impl Prober {
                 error => error,
             },
             Pace::Sparse
-                if self.update(|probe| probe.status.as_ref().is_some_and(|it| it.is_learner)) =>
+                if self.update(|probe| {
+                    probe.status.as_ref().is_some_and(|status| status.is_learner)
+                }) =>
             {
                 Ok(())
             }

@@ -87,7 +87,7 @@ impl Scrape {
         let is_skipped = |line: &str| {
             ["#", "grpc_server_handl", "grpc_server_msg", "go_"]
                 .iter()
-                .any(|it| line.starts_with(it))
+                .any(|prefix| line.starts_with(prefix))
                 && !line.contains(REFUSED_FOR_A_LIMIT)
         };
         let lines = page.lines().filter(|line| !is_skipped(line));

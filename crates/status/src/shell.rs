@@ -17,7 +17,9 @@ pub struct Shell {
 impl Shell {
     pub fn new(access: &ClientConfig) -> Self {
         let file = |path: Option<&Path>| {
-            path.map(|it| absolute(it).unwrap_or_else(|_| it.to_owned()).display().to_string())
+            path.map(|path| {
+                absolute(path).unwrap_or_else(|_| path.to_owned()).display().to_string()
+            })
         };
         let dial = Some(access.timeouts.dial).filter(|dial| *dial != Timeouts::default().dial);
         let options = [

@@ -68,7 +68,7 @@ impl<'c> State<'c> {
         } else if probe.reads.fail()
             || is_stuck
             || is_behind && probe.age >= HANG
-            || reason.is_some_and(|it| it != "no_leader")
+            || reason.is_some_and(|reason| reason != "no_leader")
         {
             Self::Stalled
         } else if probe.reads.succeed()
@@ -96,7 +96,8 @@ impl<'c> State<'c> {
             && cluster.leader().is_none()
             && cluster.stray_endpoints().next().is_none();
         // The client may simply lack TLS options, for example when it uses a plaintext port on loopback.
-        let has_tls_options = cluster.probes.iter().any(|it| it.is_given && it.is_secure());
+        let has_tls_options =
+            cluster.probes.iter().any(|probe| probe.is_given && probe.is_secure());
         // If no other member's metrics are available, a refused connection may only mean that the port is unreachable
         // from here. That explanation is ruled out only if the cluster has no leader, or if the user specified the
         // endpoint and the member is not the leader.

@@ -63,7 +63,7 @@ pub(crate) fn finding_ids(report: &Report) -> String {
     let all = report
         .findings
         .iter()
-        .map(|it| format!("{} {}", it.id, it.member.as_deref().unwrap_or("-")));
+        .map(|finding| format!("{} {}", finding.id, finding.member.as_deref().unwrap_or("-")));
     all.collect::<Vec<_>>().join(", ")
 }
 

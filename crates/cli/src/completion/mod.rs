@@ -56,7 +56,7 @@ impl CompletionContext {
             flags: flags.clone(),
             takes_file: ["<filename>", "<directory>"]
                 .iter()
-                .any(|it| command.usage_line.contains(it)),
+                .any(|placeholder| command.usage_line.contains(placeholder)),
         }];
         for subcommand in command.subcommands {
             contexts.extend(Self::of_command(

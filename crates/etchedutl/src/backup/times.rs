@@ -58,14 +58,14 @@ impl TimeArgument {
 
     /// Reads local times such as `20261224T104200`, `2026-12-24 10` and `T10:42`.
     fn parse_short_iso(text: &str, now: &ZonedDateTime) -> Option<Self> {
-        let (day, clock) = text.split_once(['T', 't', ' '])?;
-        if !clock.chars().all(|c| c.is_ascii_digit() || ":.".contains(c)) {
+        let (day, time_of_day) = text.split_once(['T', 't', ' '])?;
+        if !time_of_day.chars().all(|c| c.is_ascii_digit() || ":.".contains(c)) {
             return None;
         }
-        let clock: Time = format!("T{clock}").parse().ok()?;
+        let time_of_day: Time = format!("T{time_of_day}").parse().ok()?;
         let day =
             if day.is_empty() { String::new() } else { day.parse::<Date>().ok()?.to_string() };
-        Self::parse_day_time_zone(format!("{day} {clock}").trim_start(), now).ok()
+        Self::parse_day_time_zone(format!("{day} {time_of_day}").trim_start(), now).ok()
     }
 
     fn from_zoned(time: &ZonedDateTime, is_fixed: bool) -> Self {
@@ -88,32 +88,33 @@ impl TimeArgument {
             _ => (None, text),
         };
         let rest = rest.trim_start();
-        let (clock, zone) = rest.split_at(
+        let (time_of_day, zone) = rest.split_at(
             rest.find(|c: char| !c.is_ascii_digit() && !":.,".contains(c)).unwrap_or(rest.len()),
         );
-        let clock = match clock.find(':') {
+        let time_of_day = match time_of_day.find(':') {
             // In `2026-12-24-10:42`, the last part is not an offset.
-            None if clock.is_empty()
+            None if time_of_day.is_empty()
                 && date.is_some()
                 && !text[10..].trim_start_matches(['T', 't', '_']).starts_with(['+', '-']) =>
             {
                 Time::midnight()
             }
-            Some(1) => format!("0{clock}").parse().map_err(|_| FORMAT_HINT)?,
-            Some(2) => clock.parse().map_err(|_| FORMAT_HINT)?,
+            Some(1) => format!("0{time_of_day}").parse().map_err(|_| FORMAT_HINT)?,
+            Some(2) => time_of_day.parse().map_err(|_| FORMAT_HINT)?,
             _ => return Err(FORMAT_HINT),
         };
         let named_zone = time_zone(zone.trim())?;
         let is_fixed = date.is_some() && named_zone.is_some();
         let now = now.with_time_zone(named_zone.unwrap_or_else(|| now.time_zone().clone()));
-        let is_yesterday = days_back.map_or(clock > now.time(), |days| days == 1);
+        let is_yesterday = days_back.map_or(time_of_day > now.time(), |days| days == 1);
         let day = if is_yesterday {
             now.date().yesterday().map_err(|_| FORMAT_HINT)?
         } else {
             now.date()
         };
-        let time =
-            now.time_zone().to_ambiguous_zoned_datetime(date.unwrap_or(day).to_datetime(clock));
+        let time = now
+            .time_zone()
+            .to_ambiguous_zoned_datetime(date.unwrap_or(day).to_datetime(time_of_day));
         let ambiguous = "this local time is skipped or repeated in this time zone: add the offset, such as +0100";
         Ok(Self::from_zoned(&time.unambiguous().map_err(|_| ambiguous)?, is_fixed))
     }

@@ -122,9 +122,14 @@ impl ClusterDir {
         // Client names cannot contain a space, so a member is never mistaken for a user.
         let common_name = format!("member {}", member.name);
         for (kind, name, bundle) in [(CLIENT, "server", "ca.crt"), (PEER, "peer", "peer-ca.crt")] {
-            let pair = CertPaths::new(&directory, name);
-            if should_renew || !pair.exists() {
-                self.issue(kind, &pair, (DnType::CommonName, &common_name), hosts(member, kind))?;
+            let cert_paths = CertPaths::new(&directory, name);
+            if should_renew || !cert_paths.exists() {
+                self.issue(
+                    kind,
+                    &cert_paths,
+                    (DnType::CommonName, &common_name),
+                    hosts(member, kind),
+                )?;
             }
             self.write_ca_bundle(kind, &directory.join(bundle))?;
         }
@@ -151,29 +156,35 @@ impl ClusterDir {
     fn save_client(&self, client: &Client, should_renew: bool) -> Result<(), Failure> {
         let directory = self.client_dir(&client.name);
         let directory = std::path::absolute(&directory).map_err(io_error(&directory))?;
-        let pair = CertPaths::new(&directory, "client");
+        let cert_paths = CertPaths::new(&directory, "client");
         let trusted = directory.join("ca.crt");
-        if should_renew || !pair.exists() {
+        if should_renew || !cert_paths.exists() {
             // etcd treats a common name as a user name, so the name of any other client is stored in the organizational
             // unit. Expiry warnings find the name there too.
             let name_attribute =
                 if client.is_user { DnType::CommonName } else { DnType::OrganizationalUnitName };
-            self.issue(CLIENT, &pair, (name_attribute, &client.name), Vec::new())?;
+            self.issue(CLIENT, &cert_paths, (name_attribute, &client.name), Vec::new())?;
         }
         self.write_ca_bundle(CLIENT, &trusted)?;
-        let variables = settings::client_env(&self.plan, &trusted, &pair);
+        let variables = settings::client_env(&self.plan, &trusted, &cert_paths);
         files::write(&directory.join("etcdctl.env"), PUBLIC_MODE, &variables)
     }
 
     fn issue(
         &self,
         kind: &str,
-        pair: &CertPaths,
+        cert_paths: &CertPaths,
         name: Name<'_>,
         hosts: Vec<String>,
     ) -> Result<(), Failure> {
         let authority = self.authority(kind, self.plan.signing_ca);
-        certificates::issue(&authority, pair, name, hosts, self.days.unwrap_or(self.plan.days))
+        certificates::issue(
+            &authority,
+            cert_paths,
+            name,
+            hosts,
+            self.days.unwrap_or(self.plan.days),
+        )
     }
 
     fn write_ca_bundle(&self, kind: &str, path: &Path) -> Result<(), Failure> {
@@ -197,7 +208,11 @@ impl ClusterDir {
 
     /// Returns the paths of the private keys that should exist but are missing.
     pub(super) fn missing_keys(&self) -> Vec<PathBuf> {
-        self.pairs().into_iter().map(|pair| pair.key).filter(|key| !files::exists(key)).collect()
+        self.pairs()
+            .into_iter()
+            .map(|cert_paths| cert_paths.key)
+            .filter(|key| !files::exists(key))
+            .collect()
     }
 
     fn pairs(&self) -> Vec<CertPaths> {

@@ -122,7 +122,7 @@ impl Report {
             uncertain_entries: best.last.index - comparison.committed[comparison.best],
             may_miss_writes: comparison.may_miss_writes,
             missing_voters: comparison.missing.iter().map(|id| best.member_name(*id)).collect(),
-            notes: comparison.notes.iter().map(|it| note(*it, directories, best)).collect(),
+            notes: comparison.notes.iter().map(|entry| note(*entry, directories, best)).collect(),
             has_skipped_corrupt: comparison
                 .notes
                 .iter()

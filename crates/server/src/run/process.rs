@@ -221,7 +221,7 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
             }
             StopMode::Abort => abort(running, &self.ports),
         }
-        self.crashes.end_run();
+        self.crashes.record_clean_stop();
     }
 
     async fn drive<T>(&self, future: impl Future<Output = T>) -> T {

@@ -42,8 +42,8 @@ fn certificates(probe: &Probe) -> BTreeSet<Certificate<'_>> {
     });
     let presented = probe.certificate.iter().filter(|_| !probe.is_etched());
     exported
-        .chain(presented.map(|it| Certificate {
-            expiry: it.time,
+        .chain(presented.map(|presented| Certificate {
+            expiry: presented.time,
             port: "client",
             kind: "",
             name: "",
@@ -53,7 +53,10 @@ fn certificates(probe: &Probe) -> BTreeSet<Certificate<'_>> {
 
 /// Returns the earliest expiry time among a member's own certificates and its CAs.
 pub(super) fn next_expiry(probe: &Probe) -> Option<i64> {
-    certificates(probe).iter().find(|it| matches!(it.kind, "" | "ca")).map(|it| it.expiry)
+    certificates(probe)
+        .iter()
+        .find(|certificate| matches!(certificate.kind, "" | "ca"))
+        .map(|certificate| certificate.expiry)
 }
 
 pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
@@ -75,13 +78,15 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
             ["client", "peer"].into_iter().find_map(|port| older_certificate(facts, member, port))
         };
         findings.extend(other_authorities(facts, member).or_else(older));
-        for it in certificates(&member.probe)
+        for certificate in certificates(&member.probe)
             .into_iter()
-            .filter(|it| it.expiry < facts.cluster.now + NOTICE)
+            .filter(|certificate| certificate.expiry < facts.cluster.now + NOTICE)
         {
             // Report each CA and client certificate only once, because all members report the same ones.
-            let finding = expires(facts, member, it);
-            if it.kind.is_empty() || reported.insert((it.name, it.expiry, finding.severity)) {
+            let finding = expires(facts, member, certificate);
+            if certificate.kind.is_empty()
+                || reported.insert((certificate.name, certificate.expiry, finding.severity))
+            {
                 findings.push(finding);
             }
         }
@@ -102,9 +107,9 @@ fn expires(facts: &Facts<'_>, member: &Member, certificate: Certificate<'_>) -> 
     // A certificate that is valid for only a few hours is renewed automatically. If the member does not say whether it
     // is due, only the TLS handshake reveals a lifetime.
     let mut samples = member.scrape().into_iter().flat_map(|scrape| &scrape.samples);
-    let is_short_lived = match samples
-        .find(|it| it.name == "etched_certificate_expires_soon" && it.label("port") == port)
-    {
+    let is_short_lived = match samples.find(|sample| {
+        sample.name == "etched_certificate_expires_soon" && sample.label("port") == port
+    }) {
         Some(is_due) => is_due.value == 0.0,
         None => member.probe.certificate.as_ref().is_some_and(|presented| {
             !presented.is_near()
@@ -116,7 +121,9 @@ fn expires(facts: &Facts<'_>, member: &Member, certificate: Certificate<'_>) -> 
     let mut invalid = member.probe.positive("etched_certificate_authorities_invalid");
     let severity = match kind {
         "" if expiry < now && is_used => Critical,
-        "ca" if expiry < now && is_used && invalid.any(|it| it.label("port") == port) => Critical,
+        "ca" if expiry < now && is_used && invalid.any(|sample| sample.label("port") == port) => {
+            Critical
+        }
         "" if expiry >= now && is_short_lived => Note,
         _ => Warning,
     };
@@ -145,9 +152,12 @@ fn uses_tls(facts: &Facts<'_>, member: &Member, port: &str) -> bool {
     let is_secure = |url: &String| is_secure(url);
     !facts.cluster.is_listed
         || match port {
-            "peer" => {
-                facts.cluster.members.iter().flat_map(|it| &it.listed.peer_ur_ls).any(is_secure)
-            }
+            "peer" => facts
+                .cluster
+                .members
+                .iter()
+                .flat_map(|other| &other.listed.peer_ur_ls)
+                .any(is_secure),
             _ => member.probe.is_secure() || member.listed.client_ur_ls.iter().any(is_secure),
         }
 }
@@ -157,9 +167,12 @@ fn uses_tls(facts: &Facts<'_>, member: &Member, port: &str) -> bool {
 fn older_certificate(facts: &Facts<'_>, member: &Member, port: &str) -> Option<Finding> {
     /// Maximum difference in seconds between the expiry times of certificates issued by one command.
     const SAME_COMMAND: i64 = 2;
-    let expiry = |it: &Member| {
+    let expiry = |member: &Member| {
         Some(
-            certificates(&it.probe).iter().find(|it| it.kind.is_empty() && it.port == port)?.expiry,
+            certificates(&member.probe)
+                .iter()
+                .find(|certificate| certificate.kind.is_empty() && certificate.port == port)?
+                .expiry,
         )
     };
     let member_expiry = expiry(member)?;
@@ -167,7 +180,7 @@ fn older_certificate(facts: &Facts<'_>, member: &Member, port: &str) -> Option<F
     let gap = newest.saturating_sub(member_expiry);
     let since = newest - if gap > DAY { DAY } else { SAME_COMMAND };
     let renewed: Vec<_> =
-        facts.cluster.responding().filter(|it| expiry(it) >= Some(since)).collect();
+        facts.cluster.responding().filter(|other| expiry(other) >= Some(since)).collect();
     let is_majority = 2 * renewed.len() > facts.cluster.members.len();
     let severity = if is_majority && gap > DAY { Warning } else { Note };
     (gap > SAME_COMMAND && (is_majority || gap > DAY) && newest > facts.cluster.now + NOTICE).then(
@@ -189,19 +202,23 @@ fn older_certificate(facts: &Facts<'_>, member: &Member, port: &str) -> Option<F
 }
 
 fn authorities(member: &Member) -> Vec<Certificate<'_>> {
-    certificates(&member.probe).into_iter().filter(|it| it.kind == "ca").collect()
+    certificates(&member.probe).into_iter().filter(|certificate| certificate.kind == "ca").collect()
 }
 
 fn other_authorities(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let member_cas = Some(authorities(member)).filter(|member_cas| !member_cas.is_empty())?;
     let others = || {
-        facts.cluster.responding().map(authorities).filter(|it| !it.is_empty() && *it != member_cas)
+        facts
+            .cluster
+            .responding()
+            .map(authorities)
+            .filter(|cas| !cas.is_empty() && *cas != member_cas)
     };
     let majority_cas = others().find(|candidate| {
-        2 * others().filter(|it| it == candidate).count() > facts.cluster.members.len()
+        2 * others().filter(|cas| cas == candidate).count() > facts.cluster.members.len()
     })?;
     let describe = |all: &[Certificate<'_>], excluded: &[Certificate<'_>]| {
-        let first = all.iter().find(|it| !excluded.contains(it))?;
+        let first = all.iter().find(|certificate| !excluded.contains(certificate))?;
         Some(format!("\"{}\", which is valid until {}.", printable(first.name), date(first.expiry)))
     };
     let missing = describe(&majority_cas, &member_cas).map(|ca| format!("It lacks {ca}"));

@@ -29,7 +29,7 @@ impl Facts<'_> {
         let cluster = self.cluster;
         let is_same_cluster = |probe: &&Probe| {
             probe.header().is_some_and(|header| Some(header.cluster_id) == cluster.id)
-                && subject.is_none_or(|it| !it.probe.contradicts(probe))
+                && subject.is_none_or(|subject| !subject.probe.contradicts(probe))
         };
         // Prefer an endpoint that appears in the report. Servers that were each started standalone have the same IDs,
         // and the report includes only one of them.
@@ -44,8 +44,9 @@ impl Facts<'_> {
 
     /// Builds commands for the members that returned a status and belong to the same cluster as `subject`.
     pub(super) fn at_all_members(&self, subject: &Member, script: &str) -> String {
-        let probes = self.cluster.members.iter().filter(|it| it.status().is_some());
-        let probes = probes.map(|it| &it.probe).filter(|it| !it.contradicts(&subject.probe));
+        let probes = self.cluster.members.iter().filter(|member| member.status().is_some());
+        let probes =
+            probes.map(|member| &member.probe).filter(|probe| !probe.contradicts(&subject.probe));
         self.cluster.shell.script(&endpoints(probes), script)
     }
 
@@ -60,7 +61,7 @@ impl Facts<'_> {
         let command = format!("journalctl {units} -n 50");
         match member {
             Some(member) => on_machine(member, &command),
-            None => Machine::at(self.cluster.probes.first().map(|it| &*it.url)).run(&command),
+            None => Machine::at(self.cluster.probes.first().map(|probe| &*probe.url)).run(&command),
         }
     }
 
@@ -70,7 +71,7 @@ impl Facts<'_> {
     pub(super) fn systemctl(&self, member: &Member, verb: &str) -> Option<String> {
         let machine = Machine::of(member);
         let is_shared =
-            self.cluster.members.iter().filter(|it| Machine::of(it) == machine).count() > 1;
+            self.cluster.members.iter().filter(|other| Machine::of(other) == machine).count() > 1;
         let is_dedicated =
             matches!(machine, Machine::Remote(_)) && !is_shared && !member.is_displaced;
         let script = format!(
@@ -108,7 +109,11 @@ impl<'m> Machine<'m> {
 
     fn at(urls: impl IntoIterator<Item = &'m str>) -> Self {
         let all: Vec<Self> = urls.into_iter().filter_map(Self::parse).collect();
-        all.iter().find(|it| **it != Self::Local).or(all.first()).copied().unwrap_or(Self::Unknown)
+        all.iter()
+            .find(|machine| **machine != Self::Local)
+            .or(all.first())
+            .copied()
+            .unwrap_or(Self::Unknown)
     }
 
     /// Returns `None` for a host name that ssh or a shell could misinterpret.

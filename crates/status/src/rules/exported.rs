@@ -36,7 +36,8 @@ fn condition(facts: &Facts<'_>, member: &Member, sample: &Sample) -> Finding {
             .evidence(evidence)
             .advise(advice, command);
     }
-    let severity = [Critical, Note].into_iter().find(|it| it.name() == sample.label("severity"));
+    let severity =
+        [Critical, Note].into_iter().find(|level| level.name() == sample.label("severity"));
     let predicate = format!("reports the condition {}", printable(id));
     Finding::for_member(Condition::UnknownCondition, member, &predicate)
         .severity(severity.unwrap_or(Warning))

@@ -12,7 +12,11 @@ impl<'c> Facts<'c> {
     pub(super) fn new(cluster: &'c Cluster) -> Self {
         Self {
             cluster,
-            states: cluster.members.iter().map(|it| (it, State::new(cluster, it))).collect(),
+            states: cluster
+                .members
+                .iter()
+                .map(|member| (member, State::new(cluster, member)))
+                .collect(),
         }
     }
 

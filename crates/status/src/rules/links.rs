@@ -23,10 +23,10 @@ pub(super) fn cut_off(facts: &Facts<'_>, member: &Member) -> Finding {
 /// more broken links is listed first.
 pub(super) fn faults(facts: &Facts<'_>) -> Vec<Finding> {
     let mut members =
-        facts.members(|it| matches!(it, State::Serving | State::Running | State::NoLeader));
-    members.sort_by_cached_key(|it| {
-        let is_refused = facts.cluster.faults_towards(it.id()).contains(&LinkFault::Refused);
-        (facts.links(it).len(), is_refused, facts.cluster.leader() != Some(it.id()))
+        facts.members(|state| matches!(state, State::Serving | State::Running | State::NoLeader));
+    members.sort_by_cached_key(|member| {
+        let is_refused = facts.cluster.faults_towards(member.id()).contains(&LinkFault::Refused);
+        (facts.links(member).len(), is_refused, facts.cluster.leader() != Some(member.id()))
     });
     let mut findings = Vec::new();
     while let Some(member) = members.pop() {
@@ -104,7 +104,7 @@ fn network_advice(facts: &Facts<'_>, member: &Member, peer: Option<&str>) -> Str
     let faults = facts.cluster.faults_towards(member.id());
     let is_explained_by = |setting| {
         let mut warnings = member.probe.positive("etched_setting_warning");
-        !faults.is_empty() && warnings.any(|it| it.label("setting") == setting)
+        !faults.is_empty() && warnings.any(|warning| warning.label("setting") == setting)
     };
     if is_explained_by("listen-peer-urls") {
         return format!(

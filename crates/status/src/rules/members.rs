@@ -270,7 +270,7 @@ pub(super) fn shared_url(facts: &Facts<'_>) -> Vec<Finding> {
     let members = &facts.cluster.members;
     let shared = |url: &String| {
         let users: Vec<_> =
-            members.iter().filter(|it| it.listed.client_ur_ls.contains(url)).collect();
+            members.iter().filter(|member| member.listed.client_ur_ls.contains(url)).collect();
         (users.len() > 1).then(|| {
             Finding::new(Condition::ClientUrlShared, "Several members advertise the same client URL.")
                 .evidence(format!("{} advertise {}.", names(&users), printable(url)))
@@ -281,7 +281,12 @@ pub(super) fn shared_url(facts: &Facts<'_>) -> Vec<Finding> {
                 )
         })
     };
-    members.iter().flat_map(|it| &it.listed.client_ur_ls).find_map(shared).into_iter().collect()
+    members
+        .iter()
+        .flat_map(|member| &member.listed.client_ur_ls)
+        .find_map(shared)
+        .into_iter()
+        .collect()
 }
 
 pub(super) fn repairs(facts: &Facts<'_>) -> Vec<Finding> {

@@ -46,12 +46,12 @@ pub fn diagnose(cluster: &Cluster) -> Report {
         && !facts.states.iter().any(|(member, state)| awaits_metrics(member, *state));
     all.sort_by_key(|finding| finding.severity);
     let (notes, findings): (Vec<_>, Vec<_>) =
-        all.into_iter().partition(|it| it.severity == Severity::Note);
+        all.into_iter().partition(|finding| finding.severity == Severity::Note);
     let unseen = unseen::list(&facts);
     let health = match takes_writes {
         Some(false) => Health::Unavailable,
         _ if !findings.is_empty() && cluster.responding().next().is_some() => Health::Degraded,
-        Some(true) if !unseen.iter().any(|it| it.is_essential) => Health::Healthy,
+        Some(true) if !unseen.iter().any(|item| item.is_essential) => Health::Healthy,
         _ => Health::Unknown,
     };
     let spare_voters =
@@ -81,7 +81,7 @@ fn awaits_metrics(member: &Member, state: State<'_>) -> bool {
 
 /// Whether the cluster shows no sign of a fault, so that the observation can end early.
 pub(crate) fn is_calm(cluster: &Cluster) -> bool {
-    !cluster.members.iter().any(|it| has_pauses(&it.probe)) && is_working(cluster)
+    !cluster.members.iter().any(|member| has_pauses(&member.probe)) && is_working(cluster)
 }
 
 /// Whether a call was slow at a member whose metrics do not report its timer delays.

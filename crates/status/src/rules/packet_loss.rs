@@ -26,7 +26,10 @@ impl Segments {
             let one_way = |from: &Member, to: &Member| {
                 from.probe.growth(name, ("peer", &format!("{:x}", to.id()))).max(0.0)
             };
-            followers.iter().map(|it| one_way(leader, it) + one_way(it, leader)).sum()
+            followers
+                .iter()
+                .map(|follower| one_way(leader, follower) + one_way(follower, leader))
+                .sum()
         };
         Self { sent: count(SENT), lost: count(LOST) }
     }
@@ -41,15 +44,18 @@ impl Segments {
 }
 
 pub(super) fn findings(members: &[&Member], leader: Option<u64>) -> Vec<Finding> {
-    let Some(leader) = members.iter().find(|it| Some(it.id()) == leader) else { return Vec::new() };
+    let Some(leader) = members.iter().find(|member| Some(member.id()) == leader) else {
+        return Vec::new();
+    };
     let link = |follower: &Member| Segments::between(leader, &[follower]);
     // A link between two etcd members has no counters at either end.
-    let followers: Vec<_> = members.iter().copied().filter(|it| link(it).sent > 0.0).collect();
+    let followers: Vec<_> =
+        members.iter().copied().filter(|member| link(member).sent > 0.0).collect();
     // If all links lose packets, attribute the loss to the leader, which is one end of every link.
     let all = Segments::between(leader, &followers);
     let has_share_of_loss = |link: Segments| link.lost / link.sent > all.lost / all.sent / 4.0;
     if followers.len() > 1
-        && followers.iter().all(|it| has_share_of_loss(link(it)))
+        && followers.iter().all(|follower| has_share_of_loss(link(follower)))
         && let Some(evidence) = all.evidence("its followers")
     {
         return vec![slow_link(leader, evidence)];
@@ -61,7 +67,8 @@ pub(super) fn findings(members: &[&Member], leader: Option<u64>) -> Vec<Finding>
         _ => "",
     };
     let other_end = format!("the leader {}", leader.name());
-    let finding = |it| Some(slow_link(it, link(it).evidence(&other_end)? + caveat));
+    let finding =
+        |follower| Some(slow_link(follower, link(follower).evidence(&other_end)? + caveat));
     followers.into_iter().filter_map(finding).collect()
 }
 

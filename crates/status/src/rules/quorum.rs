@@ -60,7 +60,8 @@ fn no_quorum(facts: &Facts<'_>) -> Finding {
         "The quorum is lost: {available} of {voters} voting members are operational, but a quorum requires {quorum}."
     );
     // From the minority side of a partition, the members of the majority appear unresponsive.
-    let is_silent = |it: &&&Member| !it.responds() && it.probe.failure != Some(Failure::Refused);
+    let is_silent =
+        |member: &&&Member| !member.responds() && member.probe.failure != Some(Failure::Refused);
     let partition = match out.iter().filter(is_silent).count() >= quorum {
         true => {
             " If this is a network partition, they may still have a quorum among themselves, so check from their side first."
@@ -84,8 +85,11 @@ fn no_quorum(facts: &Facts<'_>) -> Finding {
 fn no_progress(facts: &Facts<'_>) -> Option<Finding> {
     let leaderless = facts.members(|state| state == State::NoLeader);
     if !leaderless.is_empty() {
-        let links: BTreeSet<_> =
-            leaderless.iter().flat_map(|it| facts.links(it)).map(|(_, text)| text).collect();
+        let links: BTreeSet<_> = leaderless
+            .iter()
+            .flat_map(|member| facts.links(member))
+            .map(|(_, text)| text)
+            .collect();
         let evidence = format!("No leader is known to {}.", names(&leaderless));
         let finding =
             Finding::new(Condition::NoLeader, "None of the responding members has a leader.");
@@ -104,7 +108,7 @@ fn no_progress(facts: &Facts<'_>) -> Option<Finding> {
         )
         .evidence(format!(
             "Writes or linearizable reads are stalled on {}.",
-            names(&facts.voters(|it| !it.is_unavailable()))
+            names(&facts.voters(|state| !state.is_unavailable()))
         ))
         .advise(
             "Check the disks on the machines of all members, and then the network between them.",
@@ -116,21 +120,27 @@ fn no_progress(facts: &Facts<'_>) -> Option<Finding> {
 /// Whether this server's member list contains a peer URL of the cluster. This check is needed because, through a
 /// tunnel, a member's client URL can lead to any server.
 fn shares_peer_url(facts: &Facts<'_>, probe: &Probe) -> bool {
-    let mut urls = probe.list.iter().flat_map(|list| &list.members).flat_map(|it| &it.peer_ur_ls);
-    urls.any(|url| facts.cluster.members.iter().any(|it| it.listed.peer_ur_ls.contains(url)))
+    let mut urls =
+        probe.list.iter().flat_map(|list| &list.members).flat_map(|member| &member.peer_ur_ls);
+    urls.any(|url| {
+        facts.cluster.members.iter().any(|member| member.listed.peer_ur_ls.contains(url))
+    })
 }
 
 /// Reports endpoints that belong to different clusters. URLs are compared as well as IDs, because standalone members
 /// started with the default peer URL have the same IDs. `--force-new-cluster` also keeps the cluster ID.
 fn separate_clusters(facts: &Facts<'_>) -> Option<Finding> {
-    let is_related = |it: &&Probe| !it.is_proxy() && (it.is_given || shares_peer_url(facts, it));
+    let is_related =
+        |probe: &&Probe| !probe.is_proxy() && (probe.is_given || shares_peer_url(facts, probe));
     let probes: Vec<&Probe> = facts.cluster.probes.iter().filter(is_related).collect();
     let is_split = probes.iter().any(|probe| {
         probes.iter().any(|other| probe.leader() != other.leader() && probe.contradicts(other))
     });
     let lists: Vec<_> = probes
         .iter()
-        .filter_map(|it| Some((&it.url, it.header()?.cluster_id, &it.list.as_ref()?.members)))
+        .filter_map(|probe| {
+            Some((&probe.url, probe.header()?.cluster_id, &probe.list.as_ref()?.members))
+        })
         .collect();
     let (_, first_id, first) = lists.first()?;
     let lists_differ = lists.iter().any(|(_, id, list)| {
@@ -157,14 +167,14 @@ fn separate_clusters(facts: &Facts<'_>) -> Option<Finding> {
 fn different_lists(facts: &Facts<'_>) -> Option<Finding> {
     let is_current = |member: &&Member| {
         member.probe.reads.succeed()
-            && member.status().is_some_and(|it| !it.version.starts_with("3.4."))
+            && member.status().is_some_and(|status| !status.version.starts_with("3.4."))
     };
     let current = || facts.cluster.members.iter().filter(is_current);
     let lists_differ =
         current().any(|candidate| current().any(|other| candidate.probe.contradicts(&other.probe)));
     let evidence = current().map(|member| {
         let listed = member.probe.list.iter().flat_map(|list| &list.members).take(MEMBERS_MAX);
-        let ids: Vec<_> = listed.map(|it| format!("{:x}", it.id)).collect();
+        let ids: Vec<_> = listed.map(|entry| format!("{:x}", entry.id)).collect();
         format!("{} lists {}.", member.title(), ids.join(", "))
     });
     lists_differ.then(|| {
@@ -217,8 +227,10 @@ pub(super) fn risks(facts: &Facts<'_>) -> Vec<Finding> {
     let voters = cluster.voters();
     // A cluster with 3, 5 or 7 voters gains no fault tolerance from a promotion, so its learner may be a standby.
     let severity = if voters >= 3 && !voters.is_multiple_of(2) { Note } else { Warning };
-    for learner in
-        facts.members(|state| state == State::Serving).into_iter().filter(|it| it.listed.is_learner)
+    for learner in facts
+        .members(|state| state == State::Serving)
+        .into_iter()
+        .filter(|member| member.listed.is_learner)
     {
         findings.push(
             Finding::for_member(

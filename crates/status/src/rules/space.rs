@@ -21,7 +21,7 @@ pub(super) fn alarms(facts: &Facts<'_>) -> Vec<Finding> {
         let member = facts.cluster.members.iter().find(|member| member.id() == id);
         let name = member.map(|member| format!(" ({})", member.name())).unwrap_or_default();
         let head = format!("Alarm {alarm} of member {id:x}{name}");
-        let has_status = |it: &&Member| it.status().is_some();
+        let has_status = |member: &&Member| member.status().is_some();
         let witness =
             member.filter(has_status).or_else(|| facts.cluster.members.iter().find(has_status))?;
         let finding = match &*alarm {
@@ -41,9 +41,10 @@ pub(super) fn alarms(facts: &Facts<'_>) -> Vec<Finding> {
 /// Builds the command that compares the members' hashes. Hashes are comparable only at the same revision, so it uses
 /// the highest revision that all members have reached.
 fn compare_command(facts: &Facts<'_>, witness: &Member) -> String {
-    let headers = facts.cluster.members.iter().filter_map(|it| it.status()?.header.as_ref());
+    let headers =
+        facts.cluster.members.iter().filter_map(|member| member.status()?.header.as_ref());
     let revision = headers.map(|header| header.revision).min();
-    let revision = revision.map_or("REVISION".to_owned(), |it| it.to_string());
+    let revision = revision.map_or("REVISION".to_owned(), |revision| revision.to_string());
     facts.at_all_members(witness, &format!("etcdctl endpoint hashkv --rev {revision}"))
 }
 
@@ -78,7 +79,7 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     for member in cluster
         .responding()
-        .filter(|it| it.probe.free_bytes().is_some_and(|free| free < FREE_BYTES_MIN))
+        .filter(|member| member.probe.free_bytes().is_some_and(|free| free < FREE_BYTES_MIN))
     {
         findings.push(
             Finding::for_member(Condition::DiskLow, member, "has little free space")

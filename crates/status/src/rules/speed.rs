@@ -33,9 +33,12 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
         matches!(state, State::Serving | State::Running | State::CatchingUp | State::Stalled)
     });
     // A member that serves only HTTP has not joined yet, which is reported separately.
-    let members: Vec<_> =
-        members.into_iter().filter(|it| it.responds() && it.probe.has_responded).collect();
-    let mut findings: Vec<_> = members.iter().filter_map(|it| slowness(it, &members)).collect();
+    let members: Vec<_> = members
+        .into_iter()
+        .filter(|member| member.responds() && member.probe.has_responded)
+        .collect();
+    let mut findings: Vec<_> =
+        members.iter().filter_map(|member| slowness(member, &members)).collect();
     // A slow member or a flood of requests also delays reads on the other members.
     let is_explained = !findings.is_empty();
     findings.extend(members.iter().filter_map(|member| heavy_load(facts, member, is_explained)));
@@ -128,13 +131,13 @@ pub(super) fn slow_member(member: &Member, evidence: String) -> Finding {
 fn slow_links(facts: &Facts<'_>) -> Vec<Finding> {
     let serving = facts.voters(|state| state == State::Serving).into_iter();
     let (leader, followers): (Vec<_>, Vec<_>) =
-        serving.partition(|it| facts.cluster.leader() == Some(it.id()));
+        serving.partition(|member| facts.cluster.leader() == Some(member.id()));
     // With only one follower, there is no way to tell which end of the link is slow.
     if followers.len() < 2 {
         return Vec::new();
     }
     // High load or an election delays all members equally.
-    let shared = followers.iter().chain(&leader).map(|it| link_pauses(it).1).min();
+    let shared = followers.iter().chain(&leader).map(|member| link_pauses(member).1).min();
     let excess = |member: &Member| link_pauses(member).1.saturating_sub(shared.unwrap_or_default());
     let count = |member: &Member| link_pauses(member).0;
     let is_slow = |member: &Member| {
@@ -143,21 +146,33 @@ fn slow_links(facts: &Facts<'_>) -> Vec<Finding> {
             && (covers_fraction(probe, excess(member), 8)
                 || pauses(probe, &probe.reads, READ_PAUSE).is_some())
     };
-    let Some(leader) = leader.first().filter(|_| followers.iter().all(|it| count(it) > 0)) else {
-        return followers.iter().filter(|it| is_slow(it)).map(|it| slow_link(it, it)).collect();
+    let Some(leader) =
+        leader.first().filter(|_| followers.iter().all(|follower| count(follower) > 0))
+    else {
+        return followers
+            .iter()
+            .filter(|follower| is_slow(follower))
+            .map(|follower| slow_link(follower, follower))
+            .collect();
     };
     // The leader is one end of every link, so the pauses of all followers are added up when judging the leader.
-    let is_leader_slow = followers.iter().any(|it| is_slow(it))
-        || followers.iter().any(|it| count(it) > 1)
-            && covers_fraction(&leader.probe, followers.iter().map(|it| excess(it)).sum(), 8);
-    let slowest = followers.iter().max_by_key(|it| count(it)).filter(|_| is_leader_slow);
+    let is_leader_slow = followers.iter().any(|follower| is_slow(follower))
+        || followers.iter().any(|follower| count(follower) > 1)
+            && covers_fraction(
+                &leader.probe,
+                followers.iter().map(|follower| excess(follower)).sum(),
+                8,
+            );
+    let slowest =
+        followers.iter().max_by_key(|follower| count(follower)).filter(|_| is_leader_slow);
     slowest.map(|follower| slow_link(leader, follower)).into_iter().collect()
 }
 
 /// Returns the number and total duration of the pauses in the member's linearizable reads, after subtracting the pauses
 /// in its `Status` calls.
 fn link_pauses(member: &Member) -> (usize, Duration) {
-    let [reads, local] = [&member.probe.reads, &member.probe.local].map(|it| it.pauses(READ_PAUSE));
+    let [reads, local] =
+        [&member.probe.reads, &member.probe.local].map(|series| series.pauses(READ_PAUSE));
     let extra_time = reads.iter().sum::<Duration>().saturating_sub(local.iter().sum());
     (reads.len().saturating_sub(local.len()), extra_time)
 }
@@ -215,10 +230,13 @@ fn heavy_load(facts: &Facts<'_>, member: &Member, is_explained: bool) -> Option<
         (queued >= QUEUED_PROPOSALS).then(|| format!(" {queued} proposals are pending."))
     });
     let severity = if impact.is_some() && !is_explained { Warning } else { Note };
-    let methods =
-        probe.positive("grpc_server_started_total").take(100).map(|it| it.label("grpc_method"));
-    let method = methods
-        .max_by_key(|it| probe.growth("grpc_server_started_total", ("grpc_method", it)) as u64);
+    let methods = probe
+        .positive("grpc_server_started_total")
+        .take(100)
+        .map(|sample| sample.label("grpc_method"));
+    let method = methods.max_by_key(|method| {
+        probe.growth("grpc_server_started_total", ("grpc_method", method)) as u64
+    });
     let method = method.map(|name| format!(" The most frequent call is {}.", printable(name)));
     let evidence =
         format!("The load is {requests:.0} requests and {} per second.", size(bytes as u64));

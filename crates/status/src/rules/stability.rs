@@ -34,20 +34,21 @@ fn crashes(facts: &Facts<'_>) -> Option<Finding> {
     let count = |member: &Member| member.probe.value(CRASHES).unwrap_or(0.0);
     let age =
         |member: &Member| member.probe.value("etched_last_crash_age_seconds").unwrap_or(0.0) as u64;
-    let crashed: Vec<_> = facts.cluster.responding().filter(|it| count(it) > 0.0).collect();
-    let total: f64 = crashed.iter().map(|it| count(it)).sum();
+    let crashed: Vec<_> = facts.cluster.responding().filter(|member| count(member) > 0.0).collect();
+    let total: f64 = crashed.iter().map(|member| count(member)).sum();
     // A power failure crashes each member once, and all of them then see the same leaders. If the leaders crash in
     // turn, each has seen one leader fewer than its predecessor.
-    let leaders_seen = crashed.iter().filter_map(|it| Some(it.probe.value(LEADERS_SEEN)? as u64));
-    let is_repeated = crashed.iter().any(|it| count(it) > 1.0)
+    let leaders_seen =
+        crashed.iter().filter_map(|member| Some(member.probe.value(LEADERS_SEEN)? as u64));
+    let is_repeated = crashed.iter().any(|member| count(member) > 1.0)
         || leaders_seen.collect::<BTreeSet<_>>().len() >= CRASHES_MIN as usize;
-    let latest = *crashed.iter().min_by_key(|it| age(it))?;
-    let evidence = crashed.iter().map(|it| {
+    let latest = *crashed.iter().min_by_key(|member| age(member))?;
+    let evidence = crashed.iter().map(|member| {
         format!(
             "Crashes of {}: {}, with the last restart {} ago.",
-            it.name(),
-            count(it),
-            duration(age(it))
+            member.name(),
+            count(member),
+            duration(age(member))
         )
     });
     (total >= CRASHES_MIN && is_repeated).then(|| {
@@ -69,16 +70,17 @@ fn restarts(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let count = |witness: &Member| {
         let samples = witness.scrape().into_iter().flat_map(|scrape| &scrape.samples);
         let ages: Vec<_> = samples
-            .filter(|it| {
-                it.name == "etched_peer_restart_age_seconds" && it.id("peer") == Some(member.id())
+            .filter(|sample| {
+                sample.name == "etched_peer_restart_age_seconds"
+                    && sample.id("peer") == Some(member.id())
             })
-            .map(|it| it.value as u64)
+            .map(|sample| sample.value as u64)
             .collect();
         // etched also publishes itself after a restart within its process, so the current process counts only once.
         let earlier = ages.iter().filter(|age| age.saturating_add(UPTIME_ERROR_SECONDS) >= uptime);
         ages.len().min(earlier.count() + 1)
     };
-    let witness = facts.cluster.witnesses(member.id()).max_by_key(|it| count(it))?;
+    let witness = facts.cluster.witnesses(member.id()).max_by_key(|witness| count(witness))?;
     let count = count(witness);
     let is_explained = member.probe.value(CRASHES) >= Some(CRASHES_MIN);
     (count >= RESTARTS_MIN && !is_explained).then(|| {
@@ -98,8 +100,8 @@ fn restarts(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
 pub(super) fn unseen_crashes(facts: &Facts<'_>) -> Option<Unseen> {
     let cluster = facts.cluster;
     let started_recently =
-        |it: &&Member| cluster.uptime(it).is_some_and(|uptime| uptime < STABLE_SECONDS);
-    let members = cluster.responding().filter(|it| it.probe.value(CRASHES).is_none());
+        |member: &&Member| cluster.uptime(member).is_some_and(|uptime| uptime < STABLE_SECONDS);
+    let members = cluster.responding().filter(|member| member.probe.value(CRASHES).is_none());
     let members: Vec<_> = members.filter(started_recently).collect();
     let text = format!(
         "Recent crashes of {}: the uptime is under 4 minutes, and this server does not report crashes.",
@@ -110,8 +112,9 @@ pub(super) fn unseen_crashes(facts: &Facts<'_>) -> Option<Unseen> {
 
 fn leader_changes(facts: &Facts<'_>) -> Option<Finding> {
     let cluster = facts.cluster;
-    let transfers =
-        cluster.responding().filter_map(|it| it.probe.value("etched_recent_leader_transfers"));
+    let transfers = cluster
+        .responding()
+        .filter_map(|member| member.probe.value("etched_recent_leader_transfers"));
     let requested = transfers.sum::<f64>() as usize;
     let unexplained = |member: &Member| {
         let uptime = cluster.uptime(member)?;
@@ -122,12 +125,14 @@ fn leader_changes(facts: &Facts<'_>) -> Option<Finding> {
         // Each step of a rolling restart may move the leadership away and back. A member that does not count
         // crashes gets less allowance, because its restarts may have been crashes.
         let per_restart = if recent.is_some() { 2 } else { 1 };
-        let has_restarted = |it: &&Member| cluster.uptime(it) < Some(uptime.min(RECENT_SECONDS));
+        let has_restarted =
+            |other: &&Member| cluster.uptime(other) < Some(uptime.min(RECENT_SECONDS));
         let restarts = cluster.members.iter().filter(has_restarted).count();
         let others = changes.saturating_sub(requested);
         (others >= LEADER_CHANGES_MIN && others > per_restart * restarts + 1).then_some(changes)
     };
-    let (witness, changes) = cluster.responding().find_map(|it| Some((it, unexplained(it)?)))?;
+    let (witness, changes) =
+        cluster.responding().find_map(|member| Some((member, unexplained(member)?)))?;
     Some(
         Finding::new(Condition::LeaderUnstable, "The leader changes often.")
             .evidence(format!("{} has seen {changes} leader changes within 5 minutes.", witness.name()))

@@ -29,30 +29,32 @@ pub(super) fn list(facts: &Facts<'_>) -> Vec<Unseen> {
         essential.push(format!("Members beyond the first {MEMBERS_MAX}."));
     }
     let optional = |matches: fn(&Probe) -> bool, subject: &str, cause: &str| {
-        let members: Vec<_> =
-            cluster.responding().filter(|it| it.scrape().is_some() && matches(&it.probe)).collect();
+        let members: Vec<_> = cluster
+            .responding()
+            .filter(|member| member.scrape().is_some() && matches(&member.probe))
+            .collect();
         let text = format!("{subject} of {}: {cause}.", names(&members));
         (!members.is_empty()).then_some(Unseen { text, is_essential: false })
     };
     let optional = [
         stability::unseen_crashes(facts),
         optional(
-            |it| !it.is_etched(),
+            |probe| !probe.is_etched(),
             "The free space, peer certificates and per-client statistics",
             "etcd does not report them",
         ),
         optional(
-            |it| !it.is_etched(),
+            |probe| !probe.is_etched(),
             "Damage to the data",
             "etcd's database has no checksums, and this check compares no hashes",
         ),
         optional(
-            |it| it.is_etched() && it.free_bytes().is_none(),
+            |probe| probe.is_etched() && probe.free_bytes().is_none(),
             "The free space",
             "the volume reports no size",
         ),
         optional(
-            |it| it.sync_seconds().is_none(),
+            |probe| probe.sync_seconds().is_none(),
             "The current disk latency",
             "there were too few recent syncs to measure it",
         ),
@@ -86,7 +88,8 @@ fn missing(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<Strin
     let name = member.name();
     let probe = &member.probe;
     if state == State::Unseen {
-        let is_heard = facts.cluster.witnesses(member.id()).any(|it| it.probe.hears(member.id()));
+        let is_heard =
+            facts.cluster.witnesses(member.id()).any(|witness| witness.probe.hears(member.id()));
         let heard_note = if is_heard { " The other members receive its messages." } else { "" };
         Some(format!(
             "Whether {name} is serving. {}{heard_note} If the member is reachable from here at a different address, add \

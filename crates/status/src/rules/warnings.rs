@@ -35,8 +35,11 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
 /// Reports clock drift relative to the member whose clock agrees with the most other members. The local clock is used
 /// only to break ties.
 fn clocks(facts: &Facts<'_>) -> Vec<Finding> {
-    let all: Vec<(&Member, ClockOffset)> =
-        facts.cluster.responding().filter_map(|it| Some((it, it.probe.clock?))).collect();
+    let all: Vec<(&Member, ClockOffset)> = facts
+        .cluster
+        .responding()
+        .filter_map(|member| Some((member, member.probe.clock?)))
+        .collect();
     let differing = |from: ClockOffset| {
         all.iter().filter(move |(_, clock)| clock.distance(from) > DRIFT_SECONDS_MAX)
     };
@@ -74,18 +77,20 @@ fn minor_version(version: &str) -> Option<(u32, u32)> {
 /// during a downgrade, when it lags behind.
 fn cluster_version(member: &Member) -> Option<(u32, u32)> {
     let samples = member.probe.positive("etcd_cluster_version");
-    samples.filter_map(|it| minor_version(it.label("cluster_version"))).min().or_else(|| {
-        let status = member.status()?;
-        let is_downgrading = status.downgrade_info.as_ref().is_some_and(|info| info.enabled);
-        minor_version(&status.storage_version).filter(|_| !is_downgrading)
-    })
+    samples.filter_map(|sample| minor_version(sample.label("cluster_version"))).min().or_else(
+        || {
+            let status = member.status()?;
+            let is_downgrading = status.downgrade_info.as_ref().is_some_and(|info| info.enabled);
+            minor_version(&status.storage_version).filter(|_| !is_downgrading)
+        },
+    )
 }
 
 /// Reports a member that is older than the cluster version. Only members that have caught up know that version.
 fn too_old(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let version = member.probe.version()?;
     let current = facts.members(|state| state == State::Serving);
-    let versions = current.into_iter().filter_map(|it| Some((cluster_version(it)?, it)));
+    let versions = current.into_iter().filter_map(|other| Some((cluster_version(other)?, other)));
     let ((major, minor), witness) = versions.max_by_key(|(version, _)| *version)?;
     (minor_version(version)? < (major, minor)).then(|| {
         Finding::for_member(Condition::VersionTooOld, member, "is older than the cluster version")
@@ -100,9 +105,9 @@ fn too_old(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
 
 fn old_release(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let (minor, patch) = release(member)?;
-    let &(_, advised) = ADVISED_RELEASES.iter().find(|(it, _)| *it == minor)?;
-    let is_beside_etched = member.scrape().is_some_and(|it| !it.is_etched())
-        && facts.cluster.responding().any(|it| it.probe.is_etched());
+    let &(_, advised) = ADVISED_RELEASES.iter().find(|(series, _)| *series == minor)?;
+    let is_beside_etched = member.scrape().is_some_and(|scrape| !scrape.is_etched())
+        && facts.cluster.responding().any(|other| other.probe.is_etched());
     (is_beside_etched && patch < advised).then(|| {
         Finding::for_member(
             Condition::VersionUnsafe,
@@ -123,10 +128,11 @@ fn old_release(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
 
 fn different_versions(facts: &Facts<'_>) -> Option<Finding> {
     let members = || facts.cluster.members.iter();
-    let minors: BTreeSet<_> = members().filter_map(|it| Some(release(it)?.0)).collect();
-    let describe =
-        |it: &Member| Some(format!("{}: {}.", it.name(), printable(&it.status()?.version)));
-    let first = members().find(|it| it.status().is_some()).filter(|_| minors.len() > 1)?;
+    let minors: BTreeSet<_> = members().filter_map(|member| Some(release(member)?.0)).collect();
+    let describe = |member: &Member| {
+        Some(format!("{}: {}.", member.name(), printable(&member.status()?.version)))
+    };
+    let first = members().find(|member| member.status().is_some()).filter(|_| minors.len() > 1)?;
     Some(
         Finding::new(Condition::VersionsDiffer, "The members run different minor versions.")
             .evidence(sentences(members().filter_map(describe)))
@@ -210,8 +216,9 @@ fn slow_watchers(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let count = probe.sustained_value("etcd_debugging_mvcc_slow_watcher_total");
     let clients = probe.positive("etched_client_slow_watchers");
     let top_client = clients.max_by(|a, b| a.value.total_cmp(&b.value));
-    let client = top_client
-        .map(|it| format!(" The client {} has most of them.", printable(it.label("client"))));
+    let client = top_client.map(|sample| {
+        format!(" The client {} has most of them.", printable(sample.label("client")))
+    });
     (count > 0.0 && !probe.span().is_zero()).then(|| {
         Finding::for_member(Condition::WatchersBehind, member, "has watchers that are behind")
             .evidence(format!("Their number has stayed at {count} or more.{}", client.unwrap_or_default()))

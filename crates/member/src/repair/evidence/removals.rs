@@ -72,7 +72,7 @@ impl Removals {
     }
 
     /// Rejects the replacement of member `id` if the member at `urls` has been replaced too often recently.
-    pub(crate) fn check_frequency(
+    pub(crate) fn check_replacement_limit(
         &self,
         id: u64,
         urls: &[String],
@@ -168,7 +168,7 @@ mod tests {
     fn member_is_replaced_at_most_five_times_a_day() {
         let is_allowed = |count, now| {
             removals_with(&vec![("a", Some(false)); count])
-                .check_frequency(1, &["a".to_owned()], now)
+                .check_replacement_limit(1, &["a".to_owned()], now)
                 .is_ok()
         };
         assert_eq!([is_allowed(4, 1), is_allowed(5, 1), is_allowed(5, DAY)], [true, false, true]);

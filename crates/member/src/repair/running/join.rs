@@ -132,7 +132,7 @@ fn check_removals(
     let Some(old) = survey::find_by_urls(members, urls) else {
         return if request.always { Ok(()) } else { removals.check_rejoin(urls) };
     };
-    removals.check_frequency(old.id, urls, now)?;
+    removals.check_replacement_limit(old.id, urls, now)?;
     if request.has_log || request.always || old.is_learner {
         return Ok(());
     }
