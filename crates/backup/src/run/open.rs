@@ -73,7 +73,9 @@ pub(super) struct Reporter<'r> {
 impl Reporter<'_> {
     fn warn_on_note_error(&mut self, result: Result<(), Error>) {
         if let Err(error) = result {
-            (self.log)(&format!("{error}; the loss of a whole timeline may not be noticed"));
+            (self.log)(&format!(
+                "{error}; if a whole timeline is deleted, later checks may not detect it"
+            ));
         }
     }
 

@@ -32,7 +32,7 @@ flags! {
     CLIENT_PORT = "client-port", u32, "2379", "Port on which members serve clients";
     PEER_PORT = "peer-port", u32, "2380", "Port on which members serve their peers";
     FINISH = "finish", bool, "",
-        "Once the cluster is running, update the settings so that a member that loses its data cannot vote again. Takes no member arguments";
+        "Once the cluster is running, update the settings so that a member that loses its data does not restart empty and vote. Takes no member arguments";
     NO_USER = "no-user", bool, "",
         "Omit the user name from the certificate, for a client that logs in with a password";
 }
