@@ -178,7 +178,10 @@ mod tests {
         assert!(readable(&[open, AC], "a", "\0"));
         assert!(!readable(&[AC, CE], "a", "\0"));
         assert!(!readable(&[(Type::Read, "a", "\u{10ffff}")], "a", "\0"));
-        assert!(readable(&[(Type::Read, "\0", "\0")], "\0", "\0"), "everything");
+        assert!(
+            readable(&[(Type::Read, "\0", "\0")], "\0", "\0"),
+            "the permission covers all keys"
+        );
     }
 
     #[test]

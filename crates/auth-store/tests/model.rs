@@ -416,10 +416,10 @@ fn run(seed: u64) -> BTreeMap<String, u32> {
     }
     for user in USERS {
         let request = pb::AuthUserAddRequest { name: user.to_owned(), ..Default::default() };
-        store.add_user(&request).expect("a new user");
+        store.add_user(&request).expect("the user does not exist yet");
         model.roles_of.insert(user, BTreeSet::new());
     }
-    store.grant_role(ROOT, ROOT).expect("a user");
+    store.grant_role(ROOT, ROOT).expect("the root user and role exist");
     model.roles_of.insert(ROOT, BTreeSet::from([ROOT]));
     store.enable().expect("the root user exists");
     for _ in 0..CHANGES {

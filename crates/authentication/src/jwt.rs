@@ -230,7 +230,7 @@ mod tests {
         ];
         for (method, private, public) in rows {
             let signing = jwt(method, Some(private), public);
-            let token = signing.sign("alice", 7).expect("a token");
+            let token = signing.sign("alice", 7).expect("the token can be signed");
             let alice = Some(Caller { username: "alice".to_owned(), revision: 7 });
             assert_eq!(signing.caller(&token), alice, "{method} with {private}");
             if public.is_some() {

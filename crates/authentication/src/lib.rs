@@ -272,11 +272,11 @@ mod tests {
     #[test]
     fn token_is_signed_while_all_password_and_read_threads_are_busy() {
         let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build();
-        runtime.expect("a runtime").block_on(signed_concurrently());
+        runtime.expect("the runtime builds").block_on(signed_concurrently());
     }
 
     async fn signed_concurrently() {
-        let directory = tempfile::tempdir().expect("a temporary directory");
+        let directory = tempfile::tempdir().expect("the temporary directory can be created");
         let key = directory.path().join("key");
         std::fs::write(&key, "secret").expect("the write succeeds");
         let options = JwtOptions {
@@ -287,7 +287,11 @@ mod tests {
         };
         let config = AuthConfig { token: TokenKind::Jwt(options), ..AuthConfig::default() };
         let users = Arc::new(Users::new(etched_auth_store::Store::default()));
-        let auth = Auth::new(TokenProvider::new(&config).expect("a key"), &config, users);
+        let auth = Auth::new(
+            TokenProvider::new(&config).expect("the signing key is valid"),
+            &config,
+            users,
+        );
         let busy = auth.passwords.occupy(passwords::tests::threads()).await;
         let (gate, opened) = std::sync::mpsc::channel::<()>();
         let reading = tokio::task::spawn_blocking(move || opened.recv());

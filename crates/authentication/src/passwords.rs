@@ -172,7 +172,7 @@ pub(crate) mod tests {
     #[tokio::test(flavor = "current_thread")]
     async fn hash_has_the_etcd_format_and_matches_only_its_password() {
         let passwords = passwords();
-        let hash = passwords.hash("secret".to_owned()).await.expect("a hash");
+        let hash = passwords.hash("secret".to_owned()).await.expect("the password can be hashed");
         assert!(hash.starts_with("$2a$04$") && hash.len() == 60, "{hash}");
         let check = async |password| passwords.check(password, || stored(Some(&hash))).await;
         assert_eq!(check("secret").await, ACCEPTED);
@@ -199,7 +199,7 @@ pub(crate) mod tests {
     #[tokio::test(flavor = "current_thread")]
     async fn empty_password_is_accepted_and_an_overlong_one_is_rejected() {
         let passwords = passwords();
-        let hash = passwords.hash(String::new()).await.expect("a hash");
+        let hash = passwords.hash(String::new()).await.expect("the password can be hashed");
         assert_eq!(passwords.check("", || stored(Some(&hash))).await, ACCEPTED);
         assert!(passwords.hash("x".repeat(72)).await.is_ok());
         assert_eq!(passwords.hash("x".repeat(73)).await, Err(Error::PasswordTooLong));
@@ -208,7 +208,7 @@ pub(crate) mod tests {
     #[tokio::test(flavor = "current_thread")]
     async fn logins_with_one_password_share_a_cached_check_until_the_store_changes() {
         let passwords = passwords();
-        let hash = passwords.hash("secret".to_owned()).await.expect("a hash");
+        let hash = passwords.hash("secret".to_owned()).await.expect("the password can be hashed");
         let check = async |password| passwords.check(password, || stored(Some(&hash))).await;
         let busy = passwords.occupy(threads()).await;
         let mut waiting: Vec<_> = (0..100).map(|_| Box::pin(check("secret"))).collect();

@@ -385,7 +385,7 @@ mod tests {
         assert_eq!(
             find_expired(&timeline, true, keep, now),
             ExpiredObjects::default(),
-            "a second time"
+            "a second prune finds nothing"
         );
         // Once the cluster has moved to another timeline, this one eventually expires entirely.
         let much_later = find_expired(&timeline, false, keep, now + 31 * DAY);

@@ -52,7 +52,7 @@ fn versions_are_compared_as_numbers() {
 fn during_a_downgrade_only_a_cluster_of_the_next_version_is_joinable() {
     let (first, last) = joinable_versions(true).into_inner();
     assert_eq!((first.previous_minor(), last.previous_minor()), (OWN, OWN));
-    let older = Version::parse("3.5.0").expect("a version");
+    let older = Version::parse("3.5.0").expect("the version is valid");
     assert!(
         joinable_versions(false).contains(&older) && !joinable_versions(false).contains(&first)
     );

@@ -362,11 +362,11 @@ mod tests {
 
     #[test]
     fn import_commits_are_bounded_by_bytes_and_rows() {
-        let directory = tempfile::tempdir().expect("a temporary directory");
+        let directory = tempfile::tempdir().expect("the temporary directory can be created");
         let FillLimits { commit_bytes, commit_rows, .. } = FillLimits::SMALL;
         let options = Options { fill: FillLimits::SMALL, ..Options::default() };
-        let (storage, _) =
-            Storage::open(&directory.path().join("db"), options).expect("a new file");
+        let (storage, _) = Storage::open(&directory.path().join("db"), options)
+            .expect("the database can be created");
         let result = fill(Some(&storage), Members::Replaced, &mut None, &mut |_| (), |importer| {
             for number in 0..commit_rows as u64 + 10 {
                 importer.row(Table::Lease, &number.to_be_bytes(), Bytes::new())?;
@@ -389,9 +389,9 @@ mod tests {
         for (records, max_bytes, keeps_index) in
             [(3, default_limit, true), (1000, default_limit, false), (1000, 1 << 20, true)]
         {
-            let directory = tempfile::tempdir().expect("a temporary directory");
+            let directory = tempfile::tempdir().expect("the temporary directory can be created");
             let opened = Storage::open(&directory.path().join("db"), options());
-            let (storage, _) = opened.expect("a new file");
+            let (storage, _) = opened.expect("the database can be created");
             let mut indexing = Some(IndexLoader::default());
             let result =
                 fill(Some(&storage), Members::Replaced, &mut indexing, &mut |_| (), |importer| {
@@ -399,7 +399,7 @@ mod tests {
                     for main in 2..2 + records as i64 {
                         let at = etched_mvcc::Revision::start_of(main);
                         let record = Record { tombstone: false, bytes: Bytes::new() };
-                        importer.push(at, record).expect("a record");
+                        importer.push(at, record).expect("the record can be imported");
                     }
                     importer.commit(Durability::Checkpoint)
                 });

@@ -342,7 +342,7 @@ mod tests {
     fn run<T>(work: impl Future<Output = T>) -> T {
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-        runtime.expect("a runtime").block_on(work)
+        runtime.expect("the runtime builds").block_on(work)
     }
 
     #[test]

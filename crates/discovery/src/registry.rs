@@ -147,7 +147,7 @@ mod tests {
     const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
     async fn listener() -> (TcpListener, String) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
         let address = listener.local_addr().expect("the listener is bound").to_string();
         (listener, address)
     }
@@ -181,7 +181,7 @@ mod tests {
                 .header("grpc-status", status)
                 .header("grpc-message", reason)
                 .body(Full::new(Bytes::from_static(&[0; 5])));
-            async { Ok::<_, Infallible>(response.expect("a response")) }
+            async { Ok::<_, Infallible>(response.expect("the status and headers are valid")) }
         });
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {

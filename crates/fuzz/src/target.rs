@@ -281,7 +281,7 @@ mod tests {
     }
 
     fn failure(run: impl FnOnce()) -> String {
-        let panic = catch_unwind(AssertUnwindSafe(run)).expect_err("a failure");
+        let panic = catch_unwind(AssertUnwindSafe(run)).expect_err("the run panics");
         let owned = panic.downcast_ref::<String>().cloned();
         owned.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned())).unwrap()
     }

@@ -169,7 +169,7 @@ impl AttachedKeys {
             return number;
         }
         self.slots.push(slot);
-        u32::try_from(self.slots.len() - 1).expect("fewer than 2^32 attached keys")
+        u32::try_from(self.slots.len() - 1).expect("there are fewer than 2^32 attached keys")
     }
 
     /// Frees a slot and returns its key. The caller must remove the slot from its chain.

@@ -51,11 +51,11 @@ mod tests {
     #[test]
     fn ready_notification_reaches_an_abstract_socket() {
         let name = format!("etched-notify-{}", std::process::id());
-        let address = abstract_address(name.as_bytes()).expect("a short name");
-        let daemon = UnixDatagram::bind_addr(&address).expect("a free name");
+        let address = abstract_address(name.as_bytes()).expect("the name fits in a socket address");
+        let daemon = UnixDatagram::bind_addr(&address).expect("the socket name is not in use");
         send(OsStr::new(&format!("@{name}"))).expect("the socket has a listener");
         let mut received = [0; 32];
-        let length = daemon.recv(&mut received).expect("a datagram");
+        let length = daemon.recv(&mut received).expect("a datagram arrives");
         assert_eq!(&received[..length], READY);
     }
 }

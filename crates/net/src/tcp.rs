@@ -189,7 +189,8 @@ mod tests {
 
     #[tokio::test]
     async fn wildcard_address_falls_back_to_ipv4_if_the_ipv6_port_is_taken() {
-        let other = listen("[::1]:0".parse().expect("an address"), false).expect("a port");
+        let other = listen("[::1]:0".parse().expect("the address is valid"), false)
+            .expect("a port is free");
         let name = format!("0.0.0.0:{}", port(&other));
         let listener = bind(&name, false).expect("the other family is free");
         assert!(listener.local_addr().is_ok_and(|address| address.is_ipv4()));
@@ -198,7 +199,7 @@ mod tests {
 
     #[test]
     fn ipv4_mapped_client_address_is_canonicalized() {
-        let mapped = "[::ffff:10.0.0.1]:7".parse().expect("an address");
+        let mapped = "[::ffff:10.0.0.1]:7".parse().expect("the address is valid");
         assert_eq!(canonical(mapped).to_string(), "10.0.0.1:7");
     }
 }

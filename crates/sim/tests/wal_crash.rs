@@ -208,7 +208,7 @@ fn run(rng: &mut Rng, disk: &SimDisk, model: &mut Model, steps: u64) {
         Ok(mut wal) => {
             for _ in 0..steps {
                 if random_step(rng, &mut wal, model).is_err() {
-                    assert!(disk.has_crashed(), "an error without a crash");
+                    assert!(disk.has_crashed(), "only a crash causes an error");
                     return;
                 }
             }

@@ -254,7 +254,7 @@ fn commit_index_only_update_does_no_io() {
     wal.save(Some(&state(1)), &[], false).unwrap();
     assert_eq!(disk.operations(), operations);
     wal.save(Some(&state(1)), &[entry(2, b"two"), entry(3, b"three")], false).unwrap();
-    assert_eq!(disk.operations(), operations + 2, "one write and one sync");
+    assert_eq!(disk.operations(), operations + 2, "there is one write and one sync");
     wal.save(Some(&state(3)), &[], false).unwrap();
     wal.close().unwrap();
     assert_eq!(open(&disk).unwrap().hard_state, state(3));

@@ -99,7 +99,7 @@ fn check_reads(storage: &Storage, model: &Model) -> bool {
             found.rows.retain(|_, rows| !rows.is_empty());
             let mut expected = model.clone();
             expected.rows.retain(|_, rows| !rows.is_empty());
-            assert!(found == expected, "wrong data without an error");
+            assert!(found == expected, "a read returned wrong data without an error");
         }
         Err(error) => failed(error),
     }

@@ -314,7 +314,7 @@ mod tests {
             not_after: at(951_782_400),
         };
         let other_name = CertificateError::NotValidForNameContext {
-            expected: "c".try_into().expect("a name"),
+            expected: "c".try_into().expect("the server name is valid"),
             presented: vec!["DnsName(\"a\")".to_owned(), "IpAddress(127.0.0.1)".to_owned()],
         };
         for (error, message) in [

@@ -221,7 +221,7 @@ mod tests {
             assert_eq!(tokio::task::spawn_blocking(|| 7).await.unwrap(), 7);
             // The channel closes when the threads of all look-ups have ended.
             drop((response, dialer));
-            assert_eq!(starts.iter().count(), 2, "a name has one at a time");
+            assert_eq!(starts.iter().count(), 2, "only one lookup per name runs at a time");
         });
     }
 

@@ -17,9 +17,10 @@ fn frame_of(encode: impl FnOnce(&mut Encoder)) -> Vec<u8> {
 
 /// The data of the one record in a frame.
 fn data_of(frame: &[u8]) -> Bytes {
-    let (header, body) = frame.split_first_chunk::<HEADER_BYTES>().expect("a frame");
-    let envelope =
-        parse_envelope(Frame::parse(u64::from_le_bytes(*header)), body).expect("a record");
+    let (header, body) =
+        frame.split_first_chunk::<HEADER_BYTES>().expect("the frame has a complete header");
+    let envelope = parse_envelope(Frame::parse(u64::from_le_bytes(*header)), body)
+        .expect("the frame contains a valid record");
     Bytes::copy_from_slice(&body[envelope.data])
 }
 

@@ -122,7 +122,7 @@ impl<T> IntervalTree<T> {
             Node { interval, items: Vec::new(), left: NIL, right: NIL, height: 1, furthest: NIL };
         let at = match self.free.pop() {
             Some(at) => at,
-            None => u32::try_from(self.nodes.len()).expect("fewer than 2^32 ranges"),
+            None => u32::try_from(self.nodes.len()).expect("there are fewer than 2^32 ranges"),
         };
         if at as usize == self.nodes.len() {
             self.nodes.push(node);
@@ -256,7 +256,7 @@ mod tests {
         let Some(node) = tree.nodes.get(at as usize) else { return 0 };
         let left = check_shape(tree, node.left);
         let right = check_shape(tree, node.right);
-        assert!(left.abs_diff(right) <= 1, "balanced");
+        assert!(left.abs_diff(right) <= 1, "the tree is balanced");
         assert_eq!(node.height, 1 + left.max(right));
         node.height
     }

@@ -36,7 +36,7 @@ impl<T> Slab<T> {
             entry.value = Some(value);
             return Id { slot, generation: entry.generation };
         }
-        let slot = u32::try_from(self.slots.len()).expect("fewer than 2^32 watchers");
+        let slot = u32::try_from(self.slots.len()).expect("there are fewer than 2^32 watchers");
         self.slots.push(Slot { generation: 0, value: Some(value) });
         Id { slot, generation: 0 }
     }

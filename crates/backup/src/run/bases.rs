@@ -204,7 +204,7 @@ mod tests {
         let mut bases = BaseScheduler::default();
         assert!(bases.try_start(0));
         bases.record_gap();
-        assert!(!bases.try_start(0), "one at a time");
+        assert!(!bases.try_start(0), "only one base is written at a time");
         bases.finish(stored(10));
         assert_eq!(bases.revision(), None);
         assert!(bases.try_start(0));

@@ -103,7 +103,11 @@ fn writer_killed_between_base_and_pieces_reports_no_loss() {
         note(&repository, &next).await;
         assert_eq!(detected_gaps(&repository).await, [(26, 30, WithoutTimes)]);
         let notes = open(&repository).await.1.notes;
-        assert_eq!(notes.iter().filter(|note| note.is_stored()).count(), 2, "one for each writer");
+        assert_eq!(
+            notes.iter().filter(|note| note.is_stored()).count(),
+            2,
+            "each writer stores one note"
+        );
     });
 }
 

@@ -55,7 +55,10 @@ fn page_overhead_is_bounded_for_all_value_sizes() {
 #[test]
 fn builder_rejects_out_of_order_keys() {
     let mut builder = Builder::measure();
-    assert!(matches!(builder.put(b"a", b""), Err(Error::Unwritable(_))), "no bucket");
+    assert!(
+        matches!(builder.put(b"a", b""), Err(Error::Unwritable(_))),
+        "a put needs an open bucket"
+    );
     builder.bucket(b"b").unwrap();
     builder.put(b"b", b"").unwrap();
     for key in [&b"b"[..], b"a", b"", &[b'c'; 32769]] {

@@ -70,7 +70,7 @@ fn paused_leader_does_not_confirm_a_new_read_with_a_stale_ack() {
         let _ = group.at(1).node.step(late);
     }
     let sent = group.at(1).drain();
-    assert_eq!(group.at(1).reads, [], "a stale read");
+    assert_eq!(group.at(1).reads, [], "a stale read is not confirmed");
     assert!(crate::support::filter_by_type(&sent, MessageType::MsgReadIndexResp).is_empty());
 }
 

@@ -97,29 +97,31 @@ fn texts(entries: &[Entry]) -> Vec<String> {
 
 #[test]
 fn sole_voter_becomes_leader_and_commits_its_first_entry() {
-    let mut node = open(&SimDisk::new(), &SnapshotMark::default()).expect("a fresh log");
+    let mut node =
+        open(&SimDisk::new(), &SnapshotMark::default()).expect("the node opens with an empty log");
     assert!(!node.node.is_sole_leader());
     node.node.campaign().expect("a sole voter can campaign");
     let output = node.advance().expect("the disk works");
     assert_eq!(output.soft_state.map(|state| (state.leader, state.role)), Some((ID, Role::Leader)));
-    assert_eq!(output.committed.len(), 1, "the empty entry of the term");
+    assert_eq!(output.committed.len(), 1, "only the empty entry of the term is committed");
     assert!(node.node.is_sole_leader());
 }
 
 #[test]
 fn batch_is_committed_with_one_fsync() {
     let disk = SimDisk::new();
-    let mut node = open(&disk, &SnapshotMark::default()).expect("a fresh log");
+    let mut node = open(&disk, &SnapshotMark::default()).expect("the node opens with an empty log");
     lead(&mut node).expect("the disk works");
     let before = disk.operations();
     let committed = propose(&mut node, &["a", "b", "c"]).expect("the disk works");
     assert_eq!(texts(&committed), ["a", "b", "c"]);
-    assert_eq!(disk.operations() - before, 2, "one write and one sync");
+    assert_eq!(disk.operations() - before, 2, "there is one write and one sync");
 }
 
 #[test]
 fn non_leader_rejects_proposals() {
-    let mut node = open(&SimDisk::new(), &SnapshotMark::default()).expect("a fresh log");
+    let mut node =
+        open(&SimDisk::new(), &SnapshotMark::default()).expect("the node opens with an empty log");
     assert!(!node.node.propose([Bytes::from_static(b"a")]).expect("no disk fault is injected"));
 }
 
@@ -166,7 +168,7 @@ fn run_until_crash(crash_at: u64, loss: Loss) {
 #[test]
 fn checkpoint_truncates_the_wal_and_later_entries_are_replayed() {
     let disk = SimDisk::new();
-    let mut node = open(&disk, &SnapshotMark::default()).expect("a fresh log");
+    let mut node = open(&disk, &SnapshotMark::default()).expect("the node opens with an empty log");
     lead(&mut node).expect("the disk works");
     let long = "x".repeat(1000);
     let mut last = Entry::default();

@@ -459,7 +459,7 @@ mod tests {
         let two_members = Ids(vec![(1, false), (0x2f, true)]);
         assert!(compare_members(&state_of("3.5", &one_member.0), &one_member).is_ok());
         let error = compare_members(&state_of("3.5", &two_members.0), &one_member)
-            .expect_err("another member");
+            .expect_err("the member lists differ");
         assert!(error.to_string().contains("1, 2f (learner)"), "{error}");
         let voter = compare_members(&state_of("3.5", &[(1, false), (0x2f, false)]), &two_members);
         assert!(
@@ -547,7 +547,7 @@ mod tests {
             members_of_snap_file(&disk, &paths, &mark)
         };
         let mut file = snap_file(&snapshot());
-        assert_eq!(members(&file).expect("a whole file").voters, [1, 0xabc]);
+        assert_eq!(members(&file).expect("the file is intact").voters, [1, 0xabc]);
         // Change a member ID in a way that still decodes.
         let at = file
             .windows(2)

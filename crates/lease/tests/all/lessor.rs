@@ -139,7 +139,7 @@ fn reattaching_key_moves_it_to_new_lease() {
 fn keys_of_iterates_attached_keys() {
     let mut lessor = with_leases(2, 60);
     for (name, id) in [("b", 1), ("a", 1), ("c", 2), ("d", 1)] {
-        lessor.attach(&key(name), id).expect("a lease");
+        lessor.attach(&key(name), id).expect("the lease exists");
     }
     lessor.detach(b"b", 1);
     let keys = |id| lessor.keys_of(id).cloned().collect::<BTreeSet<_>>();
@@ -152,19 +152,19 @@ fn keys_of_iterates_attached_keys() {
 fn keys_after_resumes_iteration_while_keys_change() {
     let mut lessor = with_leases(2, 60);
     for name in ["a", "b", "c", "d", "e"] {
-        lessor.attach(&key(name), 1).expect("a lease");
+        lessor.attach(&key(name), 1).expect("the lease exists");
     }
     let keys: Vec<_> = lessor.keys_of(1).cloned().collect();
     let after = |lessor: &Lessor, name: &Bytes| {
         lessor.keys_after(1, name).map(|keys| keys.cloned().collect::<Vec<_>>())
     };
     assert_eq!(after(&lessor, &keys[1]).as_deref(), Some(&keys[2..]));
-    lessor.attach(&key("new"), 1).expect("a lease");
-    lessor.attach(&keys[1], 1).expect("a lease");
+    lessor.attach(&key("new"), 1).expect("the lease exists");
+    lessor.attach(&keys[1], 1).expect("the lease exists");
     lessor.detach(&keys[2], 1);
     assert_eq!(after(&lessor, &keys[1]).as_deref(), Some(&keys[3..]));
     assert_eq!(after(&lessor, &keys[2]), None, "the key is not attached");
-    lessor.attach(&keys[1], 2).expect("a lease");
+    lessor.attach(&keys[1], 2).expect("the lease exists");
     assert_eq!(after(&lessor, &keys[1]), None, "the key is attached to another lease");
     assert_eq!(after(&lessor, &keys[4]), Some(Vec::new()));
 }

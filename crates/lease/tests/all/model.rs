@@ -206,7 +206,7 @@ impl Pair {
         self.model.primary = false;
         for lease in &self.model.leases {
             for key in &lease.keys {
-                self.lessor.attach(key, lease.id).expect("restored");
+                self.lessor.attach(key, lease.id).expect("the lease has been restored");
             }
         }
     }

@@ -95,7 +95,7 @@ mod tests {
         assert!(!differs(leases, revoking));
         assert!(!differs(leases, peer_hash(5, 1, 1)));
         assert!(differs(leases, peer_hash(5, 1, 2)));
-        assert!(!differs(leases, peer_hash(6, 1, 2)), "another process");
+        assert!(!differs(leases, peer_hash(6, 1, 2)), "a new process needs a new match first");
     }
 
     #[test]

@@ -140,7 +140,7 @@ fn txn_if_small_serves_only_small_transactions() {
     assert!(is_served_inline(&reads(count.clone(), 3), 0));
     assert!(
         !is_served_inline(&reads(RangeRequest { revision: 2, ..count }, 1), 1000),
-        "an old revision"
+        "an old revision is not served inline"
     );
     for (target, is_small) in [(CompareTarget::Mod, true), (CompareTarget::Value, false)] {
         let compare =

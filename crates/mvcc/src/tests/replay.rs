@@ -164,7 +164,10 @@ impl Replay {
             assert_eq!(ended, None, "nothing follows the last chunk");
             let reply = reply_of(&chunk);
             assert!(chunk.final_revision.is_some() || (reply.count == 0 && !reply.more));
-            assert!(chunk.final_revision.is_some() || !reply.kvs.is_empty(), "progress");
+            assert!(
+                chunk.final_revision.is_some() || !reply.kvs.is_empty(),
+                "every chunk but the last has keys"
+            );
             sent.kvs.extend(reply.kvs);
             sent.count = reply.count;
             sent.more = reply.more;

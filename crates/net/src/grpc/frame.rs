@@ -353,9 +353,10 @@ mod tests {
             etched_proto::mvccpb::KeyValue { value: vec![0; 1 << 20].into(), ..Default::default() };
         let bomb = frame(&zeros).gzip().expect("compressing in memory cannot fail").into_bytes();
         assert!(bomb.len() < 10_000);
-        let refused = unzip(&bomb[PREFIX_LEN..], 4096).expect_err("above the limit");
+        let refused = unzip(&bomb[PREFIX_LEN..], 4096).expect_err("the message exceeds the limit");
         assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
-        let decompressed = unzip(&bomb[PREFIX_LEN..], 2 << 20).expect("below the limit");
+        let decompressed =
+            unzip(&bomb[PREFIX_LEN..], 2 << 20).expect("the message is within the limit");
         assert_eq!(decompressed.len(), prost::Message::encoded_len(&zeros));
     }
 }

@@ -170,7 +170,8 @@ mod tests {
     #[test]
     fn every_path_resolves_to_its_method() {
         for (method, service, name, _) in METHODS {
-            let parsed = Method::from_path(&format!("/{service}/{name}")).expect("a known path");
+            let parsed = Method::from_path(&format!("/{service}/{name}"))
+                .expect("the path names a known method");
             assert_eq!(parsed, *method);
             assert_eq!(METHODS[*method as usize].0, *method);
         }

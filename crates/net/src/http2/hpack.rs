@@ -393,7 +393,7 @@ mod tests {
     fn table_size_after(blocks: usize, block: &[u8]) -> (usize, usize) {
         let mut table = DynamicTable::default();
         for _ in 0..blocks {
-            table.decode_block(block).expect("a block");
+            table.decode_block(block).expect("the header block decodes");
             table.drop_evicted();
         }
         (table.entries.capacity(), table.bytes.capacity())

@@ -113,7 +113,7 @@ mod tests {
     fn invalid_padding_and_eos_are_rejected() {
         assert_eq!(decoded(&[0x00]), None, "a digit and three bits");
         assert_eq!(decoded(&[0xff]), None, "eight bits of padding");
-        assert_eq!(decoded(&[0xff, 0xff, 0xff, 0xff]), None, "the EOS symbol");
+        assert_eq!(decoded(&[0xff, 0xff, 0xff, 0xff]), None, "the EOS symbol is rejected");
     }
 
     #[test]

@@ -20,7 +20,7 @@ const PINGS: Settings =
 /// Runs a test with a paused clock, which advances whenever all tasks are idle.
 fn with_paused_clock(test: impl Future<Output = ()>) {
     let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
-    runtime.expect("a runtime without network").block_on(test);
+    runtime.expect("the runtime builds").block_on(test);
 }
 
 #[test]

@@ -66,10 +66,10 @@ mod tests {
         for text in ["etcdserverpb.KV/Range", "", "?", "/a b#c", "%41", "\u{e9}"] {
             let escaped = escape_path(text.as_bytes());
             assert_eq!(unescape_path(&escaped), text);
-            let uri: http::uri::PathAndQuery = escaped.parse().expect("a path");
+            let uri: http::uri::PathAndQuery = escaped.parse().expect("the escaped path is valid");
             assert_eq!(uri.as_str(), escaped);
             let escaped = http::Method::from_bytes(escape_method(text.as_bytes()).as_bytes());
-            assert_eq!(unescape_method(&escaped.expect("a method")), text);
+            assert_eq!(unescape_method(&escaped.expect("the escaped method is valid")), text);
         }
         assert_eq!(unescape_path("/a%20b"), "/a%20b");
         assert_eq!(unescape_method(&http::Method::POST), "POST");

@@ -129,8 +129,10 @@ fn accepted(bytes: &[u8]) -> Vec<(u32, Request<()>)> {
 fn hosts(bytes: &[u8]) -> Vec<String> {
     let host = |(_, request): (u32, Request<()>)| {
         let authority = request.uri().authority().map(|host| host.as_str().to_owned());
-        let field =
-            request.headers().get("host").map(|host| host.to_str().expect("text").to_owned());
+        let field = request
+            .headers()
+            .get("host")
+            .map(|host| host.to_str().expect("the host header is ASCII").to_owned());
         authority.or(field).unwrap_or_default()
     };
     accepted(bytes).into_iter().map(host).collect()

@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn hanging_lookups_are_bounded_and_do_not_block_the_blocking_pool() {
         let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build();
-        runtime.expect("a runtime").block_on(async {
+        runtime.expect("the runtime builds").block_on(async {
             let blocked = BlockedLookups::from((0..=LOOKUPS_MAX).map(address));
             yield_to_tasks().await;
             assert_eq!(blocked.lookups.permits.available_permits(), 0);

@@ -6,10 +6,10 @@ use tokio::sync::oneshot;
 use super::*;
 
 fn acceptor() -> (tempfile::TempDir, TlsAcceptor) {
-    let directory = tempfile::tempdir().expect("a temporary directory");
+    let directory = tempfile::tempdir().expect("the temporary directory can be created");
     let info = etched_tls::self_signed(directory.path(), &["localhost".to_owned()], 1);
-    let tls =
-        etched_tls::Server::new(info.expect("a certificate")).expect("the certificate files load");
+    let tls = etched_tls::Server::new(info.expect("the certificate can be generated"))
+        .expect("the certificate files load");
     (directory, TlsAcceptor::new(tls, "client"))
 }
 
@@ -27,11 +27,12 @@ fn first_message() -> Vec<u8> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .expect("versions")
+        .expect("the protocol versions are supported")
         .with_root_certificates(rustls::RootCertStore::empty())
         .with_no_client_auth();
-    let name = "localhost".try_into().expect("a name");
-    let mut client = rustls::ClientConnection::new(Arc::new(config), name).expect("a client");
+    let name = "localhost".try_into().expect("the server name is valid");
+    let mut client = rustls::ClientConnection::new(Arc::new(config), name)
+        .expect("the client configuration is valid");
     let mut bytes = Vec::new();
     client.write_tls(&mut bytes).expect("the write succeeds");
     bytes
@@ -95,12 +96,12 @@ async fn stalled_client_holds_no_worker_permit() {
     let message = first_message();
     let client = async {
         yield_to_tasks().await;
-        assert_eq!(free_permits(), initial_permits, "silent");
+        assert_eq!(free_permits(), initial_permits, "a silent client holds no permit");
         client.write_all(&message[..message.len() - 1]).await.expect("the write succeeds");
         yield_to_tasks().await;
         assert_eq!(free_permits(), initial_permits, "within the ClientHello");
         client.write_all(&message[message.len() - 1..]).await.expect("the write succeeds");
-        assert_eq!(client.read_u8().await.expect("a response"), HANDSHAKE_RECORD);
+        assert_eq!(client.read_u8().await.expect("the server responds"), HANDSHAKE_RECORD);
         assert_eq!(free_permits(), initial_permits, "after the ClientHello");
         assert_eq!([secured.state.hellos.count(), secured.state.replies.count()], [0, 1]);
         drop(client);

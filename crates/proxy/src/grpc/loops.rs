@@ -59,21 +59,26 @@ mod tests {
     fn request_with_a_full_header_map_is_rejected() {
         let mut headers = HeaderMap::new();
         for number in 0.. {
-            let name = HeaderName::try_from(format!("x-{number}")).expect("a name");
+            let name =
+                HeaderName::try_from(format!("x-{number}")).expect("the header name is valid");
             if headers.try_append(name, HeaderValue::from_static("")).is_err() {
                 break;
             }
         }
-        let refused = ProxyId::new().expect("an id").mark(&mut headers);
+        let refused = ProxyId::new().expect("a proxy ID can be generated").mark(&mut headers);
         assert_eq!(refused.map_err(|status| status.code()), Err(Code::ResourceExhausted));
     }
 
     #[test]
     fn request_that_loops_back_to_a_proxy_is_rejected() {
-        let [first, second] = [(); 2].map(|()| ProxyId::new().expect("an id"));
+        let [first, second] =
+            [(); 2].map(|()| ProxyId::new().expect("a proxy ID can be generated"));
         let mut headers = HeaderMap::new();
         assert!(first.mark(&mut headers).is_ok() && second.mark(&mut headers).is_ok());
-        assert_eq!(first.mark(&mut headers).expect_err("a loop").message(), LOOP_MESSAGE);
+        assert_eq!(
+            first.mark(&mut headers).expect_err("the loop is detected").message(),
+            LOOP_MESSAGE
+        );
         // The ids are preserved when they are copied to the headers of a shared stream.
         let mut shared = HeaderMap::new();
         add_visited(&visited(&headers), &mut shared);

@@ -312,6 +312,6 @@ mod tests {
             txn(response_op::Response::ResponseTxn(inner)).encode_to_vec()
         };
         let response = Namespace::new("n/").strip_response(Method::Txn, &nested("n/a").into());
-        assert_eq!(response.expect("a message"), nested("a"));
+        assert_eq!(response.expect("the response decodes"), nested("a"));
     }
 }

@@ -130,7 +130,9 @@ async fn serve_http(
             })
             .await
             {}
-            Ok::<_, Infallible>(response.body(Body::text(text)).expect("a valid status and header"))
+            Ok::<_, Infallible>(
+                response.body(Body::text(text)).expect("the status and header are valid"),
+            )
         }
     });
     http1::Builder::new()

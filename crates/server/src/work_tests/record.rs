@@ -128,7 +128,10 @@ fn cost_above_or_below_the_baseline_fails_with_advice() {
     assert!(more.contains("1.10  more") && more.contains("900.00  less"), "{more}");
     assert!(more.contains("costs more"), "{more}");
     let batch = |syncs| Work([10.0, 1000.0, 0.5, 40.0, 0.0, syncs / 50.0]);
-    assert!(compare(&batch(1.0), &batch(2.0)).is_err(), "a second sync for a batch of 50");
+    assert!(
+        compare(&batch(1.0), &batch(2.0)).is_err(),
+        "a second sync for a batch of 50 is rejected"
+    );
     let less = compare(&recorded, &Work([9.0, 1000.0, 0.5, 40.0, 0.0, 1.0])).unwrap_err();
     assert!(less.contains("Lower the record"), "{less}");
 }

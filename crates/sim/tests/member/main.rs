@@ -185,7 +185,8 @@ fn check(member: &MemberState, acked: &Acknowledged, case: &str) {
         if *revision < compact_revision {
             continue;
         }
-        let found = member.reader.kv_at(key.as_bytes(), *revision).expect("a readable revision");
+        let found =
+            member.reader.kv_at(key.as_bytes(), *revision).expect("the revision is readable");
         let found = found.expect("an acknowledged put is stored");
         let found = KeyValue::decode(found).expect("the record decodes as a KeyValue");
         assert_eq!(found.value, value.as_bytes(), "{case}: {key} at {revision}");
@@ -235,7 +236,8 @@ fn crash_case(seed: u64) {
 /// Checks that a clean restart preserves the keys, the revision and the hash.
 fn restart_cleanly(disk: &SimDisk, parts: MemberParts<SimDisk>, case: &str) {
     let state = |member: &MemberState| {
-        let (hash, revision) = member.reader.hash_kv(0).expect("the current revision");
+        let (hash, revision) =
+            member.reader.hash_kv(0).expect("the current revision can be hashed");
         (hash.hash, revision, member.reader.key_count())
     };
     let before = with_member(parts, async |member, _| state(&member));

@@ -43,7 +43,7 @@ struct State {
 }
 
 fn state(member: &MemberState) -> State {
-    let (hash, revision) = member.reader.hash_kv(0).expect("the current revision");
+    let (hash, revision) = member.reader.hash_kv(0).expect("the current revision can be hashed");
     let lessor = member.leases.lessor();
     let mut ids = lessor.leases();
     ids.sort_unstable();

@@ -51,7 +51,7 @@ fn restore_on(disk: &SimDisk, plan: &Restore, snapshot: &[u8]) -> Result<(), Res
 fn start_and_hash(disk: &SimDisk, wal_dir: Option<&str>) -> Result<(u32, i64, i64), String> {
     let parts = start_with_log(disk, wal_dir)?;
     let reader = &parts.state.reader;
-    let (hash, revision) = reader.hash_kv(0).expect("the current revision");
+    let (hash, revision) = reader.hash_kv(0).expect("the current revision can be hashed");
     Ok((hash.hash, revision, reader.compact_revision()))
 }
 

@@ -40,7 +40,7 @@ struct EtcdDataDir {
 type State = (u32, i64, usize);
 
 fn state(member: &MemberState) -> State {
-    let (hash, revision) = member.reader.hash_kv(0).expect("the current revision");
+    let (hash, revision) = member.reader.hash_kv(0).expect("the current revision can be hashed");
     (hash.hash, revision, member.reader.key_count())
 }
 
@@ -390,7 +390,7 @@ fn open_failure_is_not_reported_as_an_etcd_conversion_error() {
     let paths = Config { data_dir: "/dev/null".into(), ..config() }.paths();
     let disk = EtcdDataDir::new().to_disk();
     let result = take_over(&etched_wal::disk::RealDisk, &paths, 1, &|path, _| open(&disk, path));
-    let error = result.map(|_| ()).expect_err("not a directory").to_string();
+    let error = result.map(|_| ()).expect_err("a path below a device cannot be opened").to_string();
     assert!(error.starts_with("cannot open /dev/null/member/snap/db: "), "{error}");
 }
 

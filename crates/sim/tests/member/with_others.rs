@@ -27,7 +27,7 @@ fn crash_case(seed: u64) {
     let mut rng = Rng::new(seed);
     let disk = SimDisk::new();
     let mut acked = Acknowledged::default();
-    let first = start_as(&disk, config()).expect("an empty disk");
+    let first = start_as(&disk, config()).expect("the member starts on an empty disk");
     with_member(first, async |member, _| {
         change_member(&member, ConfChangeKind::AddLearnerNode, LEARNER).await;
     });

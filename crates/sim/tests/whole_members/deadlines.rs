@@ -331,7 +331,7 @@ fn watch(running: &Running) -> Stream {
     let key = "load/".into();
     let range_end = "load0".into();
     let request = pb::WatchCreateRequest { key, range_end, prev_kv: true, ..Default::default() };
-    stream.create(&request).expect("a valid request");
+    stream.create(&request).expect("the request is valid");
     stream
 }
 

@@ -69,7 +69,9 @@ pub(crate) fn cluster_member(id: u64, is_learner: bool) -> ClusterMember {
 
 /// Returns the id of the member with this peer URL.
 pub(crate) fn member_id(url: &str) -> u64 {
-    url.strip_prefix(URL_PREFIX).and_then(|id| id.parse().ok()).expect("the URL of a member")
+    url.strip_prefix(URL_PREFIX)
+        .and_then(|id| id.parse().ok())
+        .expect("the URL belongs to a member")
 }
 
 /// Returns whether a full disk caused this error. Startup passes on only the text of its errors.
@@ -143,7 +145,7 @@ impl Host {
     /// Creates a machine with an empty disk. A founding member's initial log lists all founding members.
     pub(crate) fn new(id: u64, initial_size: u64) -> Self {
         let disk = SimDisk::new();
-        disk.create_dir(Path::new(DIRECTORY)).expect("an empty disk");
+        disk.create_dir(Path::new(DIRECTORY)).expect("the directory can be created");
         let initial_members =
             (1..=initial_size).filter(|_| id <= initial_size).map(|id| cluster_member(id, false));
         let initial_members = initial_members.collect();

@@ -37,7 +37,7 @@ fn parse(mut rest: Bytes) -> Option<Response<Bytes>> {
     while let Some((name, value)) = take_line(&mut rest)?.split_once(": ") {
         response = response.header(name, value);
     }
-    let headers = response.headers_ref().expect("a valid head");
+    let headers = response.headers_ref().expect("the response headers are valid");
     if headers.contains_key(TRANSFER_ENCODING) {
         rest = join_chunks(rest)?;
     } else if headers.get(CONTENT_LENGTH).is_some_and(|length| *length != rest.len().to_string()) {
@@ -49,7 +49,8 @@ fn parse(mut rest: Bytes) -> Option<Response<Bytes>> {
 fn join_chunks(mut rest: Bytes) -> Option<Bytes> {
     let mut body = Vec::new();
     loop {
-        let length = usize::from_str_radix(&take_line(&mut rest)?, 16).expect("a chunk size");
+        let length = usize::from_str_radix(&take_line(&mut rest)?, 16)
+            .expect("the chunk size is hexadecimal");
         if length == 0 {
             return Some(body.into());
         }

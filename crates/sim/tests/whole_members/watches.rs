@@ -78,7 +78,7 @@ impl Watch {
             progress_notify: true,
             ..WatchCreateRequest::default()
         };
-        stream.create(&request).expect("a valid request");
+        stream.create(&request).expect("the request is valid");
         self.connection = Some((id, incarnation, stream));
     }
 
@@ -90,7 +90,7 @@ impl Watch {
         let polled =
             stream.poll_responses(&context, &ResponseHeader::default(), bytes, &mut replies);
         for reply in replies {
-            let decode = |event: &Bytes| Event::decode(event.clone()).expect("an event");
+            let decode = |event: &Bytes| Event::decode(event.clone()).expect("the event decodes");
             let events: Vec<Event> = reply.events.iter().map(decode).collect();
             self.take(&reply.head, &events, checks);
         }

@@ -50,7 +50,7 @@ fn with_server_names(content: &[u8]) -> Vec<u8> {
 fn sni_is_hidden_only_if_it_has_exactly_one_name() {
     let hidden = |content| Some(Hello::read(&with_server_names(content))?.server_name().to_owned());
     assert_eq!(hidden(b"\0\x05\0\0\x02a-").as_deref(), Some("a-"));
-    assert_eq!(hidden(b"\0\x08\0\0\x01a\0\0\x01b"), None, "two names");
-    assert_eq!(hidden(b"\0\x04\0\0\x01ab"), None, "a byte after the list");
-    assert_eq!(hidden(b"\0\x03\0\0\0"), None, "an empty name");
+    assert_eq!(hidden(b"\0\x08\0\0\x01a\0\0\x01b"), None, "two names are not hidden");
+    assert_eq!(hidden(b"\0\x04\0\0\x01ab"), None, "a list with a trailing byte is not hidden");
+    assert_eq!(hidden(b"\0\x03\0\0\0"), None, "an empty name is not hidden");
 }

@@ -75,7 +75,7 @@ fn v1_certificate_is_accepted_only_with_its_private_key() {
         assert!(
             connect_with_chain(&certificates, std::slice::from_ref(&older), &other, version)
                 .is_err(),
-            "another key"
+            "a different private key is rejected"
         );
     }
 }
@@ -101,7 +101,10 @@ fn v1_certificate_signature_and_expiry_are_verified() {
         params.not_before = OffsetDateTime::now_utc() - Duration::days(2);
         params.not_after = OffsetDateTime::now_utc() - Duration::days(1);
     }));
-    assert!(!accepts(&[version1(&old, &certificates.client_ca.key)], &old), "expired");
+    assert!(
+        !accepts(&[version1(&old, &certificates.client_ca.key)], &old),
+        "an expired certificate is rejected"
+    );
 }
 
 #[test]

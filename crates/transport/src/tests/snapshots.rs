@@ -54,7 +54,7 @@ async fn fifty_megabyte_snapshot_arrives_intact() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn row_snapshot_is_sent_without_a_size_to_a_peer_that_supports_it() {
     let [mut one, mut two] = cluster().await;
-    assert!(!one.transport.accepts_rows(7), "nobody");
+    assert!(!one.transport.accepts_rows(7), "an unknown peer accepts no rows");
     // The peer announces row support when it opens its streams.
     while !one.transport.accepts_rows(2) {
         one.transport.send([message(MessageType::MsgHeartbeat, 1, 2)]);

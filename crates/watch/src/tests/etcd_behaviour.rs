@@ -84,7 +84,7 @@ fn empty_key_means_zero_byte_and_zero_range_end_is_unbounded() {
         stream.create(&watch_range(key, end)).expect("the watcher is created");
         let records = server.past.commit(&ops("\0=0 a=1 b=2 c=3"));
         server.hub.notify(&records, &*server.past).expect("the store is readable").wake_all();
-        let seen = drain(&stream).pop().expect("a response").events;
+        let seen = drain(&stream).pop().expect("the stream has a response").events;
         let keys: Vec<_> =
             seen.iter().map(|event| event.kv.clone().expect("the event has a kv").key).collect();
         assert_eq!(keys, expected, "{key:?} to {end:?}");

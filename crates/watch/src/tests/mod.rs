@@ -105,7 +105,7 @@ fn drain(stream: &Stream) -> Vec<WatchResponse> {
 }
 
 fn decoded(reply: etched_proto::raw::RawWatchResponse) -> WatchResponse {
-    let decode = |event| mvccpb::Event::decode(event).expect("an event");
+    let decode = |event| mvccpb::Event::decode(event).expect("the event decodes");
     WatchResponse { events: reply.events.into_iter().map(decode).collect(), ..reply.head }
 }
 

@@ -327,7 +327,7 @@ impl World {
             seed: self.seed,
         };
         for reply in &replies {
-            let decode = |event: &Bytes| Event::decode(event.clone()).expect("an event");
+            let decode = |event: &Bytes| Event::decode(event.clone()).expect("the event decodes");
             let events = reply.events.iter().map(decode).collect();
             let response = WatchResponse { events, ..reply.head.clone() };
             self.clients[client].on_response(response, &check, &mut self.totals);
@@ -371,7 +371,7 @@ impl Client {
     fn on_response(&mut self, response: WatchResponse, check: &Check, totals: &mut Totals) {
         let seed = check.seed;
         let id = response.watch_id;
-        let revision = response.header.as_ref().expect("a header").revision;
+        let revision = response.header.as_ref().expect("the response has a header").revision;
         assert!(revision <= check.current, "seed {seed}: {response:?}");
         if response.canceled && response.compact_revision != 0 {
             totals.compacted += 1;
@@ -447,7 +447,7 @@ impl Watched {
         let events = std::mem::take(&mut self.partial);
         let mod_revision =
             |event: &Event| event.kv.as_ref().expect("the event has a kv").mod_revision;
-        let last = events.last().map(mod_revision).expect("events");
+        let last = events.last().map(mod_revision).expect("the response has events");
         assert!(last <= header, "seed {seed}");
         let mut rest = events.iter();
         for change in self.matching(&check.changes, last) {

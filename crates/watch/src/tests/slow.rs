@@ -222,7 +222,7 @@ fn watcher_canceled_or_dropped_during_catch_up_gets_no_events() {
     kept.create(&from(2, watch_key("a"))).expect("the watcher is created");
     dropped
         .as_ref()
-        .expect("open")
+        .expect("the stream is open")
         .create(&from(2, watch_key("a")))
         .expect("the watcher is created");
     let ended = Mutex::new(dropped);
@@ -450,7 +450,10 @@ fn store_read_error_keeps_watcher_positions() {
     server.put("a", "2");
     let stream = server.open();
     stream.create(&from(2, watch_key("a"))).expect("the watcher is created");
-    let error = server.catch_up.run(&BrokenStore, &Budget::default()).expect_err("broken");
+    let error = server
+        .catch_up
+        .run(&BrokenStore, &Budget::default())
+        .expect_err("reading from a broken store fails");
     assert_eq!(error.to_string(), "the disk is gone");
     server.catch_up();
     assert_eq!(lines(&stream), ["0@2 created", "0@2 +a=2:2"]);

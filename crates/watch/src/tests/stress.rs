@@ -90,7 +90,7 @@ fn read(apply: &Apply, outbox_bytes: usize) {
                 create(watcher, next[watcher]);
             }
             for event in &reply.events {
-                let event = mvccpb::Event::decode(event.clone()).expect("an event");
+                let event = mvccpb::Event::decode(event.clone()).expect("the event decodes");
                 assert_eq!(event.kv.expect("the event has a kv").mod_revision, next[watcher]);
                 next[watcher] += 1;
             }

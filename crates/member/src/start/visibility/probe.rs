@@ -218,15 +218,31 @@ mod tests {
     fn peer_url_status_counts_only_from_another_voter_of_the_cluster() {
         assert_eq!(state_from_status(7, 2, true), VoterState::HasLeader);
         assert_eq!(state_from_status(7, 2, false), VoterState::Leaderless);
-        assert_eq!(state_from_status(7, 3, true), VoterState::HasLeader, "the voter's replacement");
+        assert_eq!(
+            state_from_status(7, 3, true),
+            VoterState::HasLeader,
+            "a new voter at the same URL counts too"
+        );
         assert_eq!(
             state_from_status(7, 3, false),
             VoterState::Absent,
             "another voter must not count twice"
         );
-        assert_eq!(state_from_status(8, 2, true), VoterState::Absent, "another cluster");
-        assert_eq!(state_from_status(7, OWN.member_id, true), VoterState::Absent, "this member");
-        assert_eq!(state_from_status(7, LEARNER, true), VoterState::Absent, "a learner");
+        assert_eq!(
+            state_from_status(8, 2, true),
+            VoterState::Absent,
+            "a member of another cluster does not count"
+        );
+        assert_eq!(
+            state_from_status(7, OWN.member_id, true),
+            VoterState::Absent,
+            "this member does not count"
+        );
+        assert_eq!(
+            state_from_status(7, LEARNER, true),
+            VoterState::Absent,
+            "a learner does not count"
+        );
         let standby = serde_json::to_vec(&Status::Standby(Standby::default())).unwrap();
         assert_eq!(read_status(&standby, OWN, 2), VoterState::Absent);
         assert_eq!(read_status(b"no healthy upstream", OWN, 2), VoterState::Absent);
@@ -257,10 +273,10 @@ mod tests {
             is_from_other_voter(&body, OWN, &members)
         };
         assert!(counts(7, 2) && counts(7, 3));
-        assert!(!counts(8, 2), "another cluster");
-        assert!(!counts(7, OWN.member_id), "this member");
-        assert!(!counts(7, LEARNER), "a learner");
-        assert!(!counts(7, 9), "an unknown member");
+        assert!(!counts(8, 2), "a member of another cluster does not count");
+        assert!(!counts(7, OWN.member_id), "this member does not count");
+        assert!(!counts(7, LEARNER), "a learner does not count");
+        assert!(!counts(7, 9), "an unknown member does not count");
         for body in [&b""[..], &[0; 5], b"no healthy upstream"] {
             assert!(!is_from_other_voter(body, OWN, &members));
         }

@@ -184,7 +184,7 @@ mod tests {
 
     fn read(response: &WatchResponse, namespace: &str) -> Response {
         let message = response.encode_to_vec().into();
-        Response::parse(message, &Namespace::new(namespace)).expect("a response")
+        Response::parse(message, &Namespace::new(namespace)).expect("the response decodes")
     }
 
     #[test]
@@ -209,8 +209,8 @@ mod tests {
     #[test]
     fn namespace_is_stripped_from_event_keys() {
         let response = read(&watch_response(0, &[5]), "n/");
-        let decoded = WatchResponse::decode(response.rest).expect("a response");
-        assert_eq!(decoded.events[0].kv.as_ref().expect("a pair").key, "k");
+        let decoded = WatchResponse::decode(response.rest).expect("the response decodes");
+        assert_eq!(decoded.events[0].kv.as_ref().expect("the event has a kv").key, "k");
     }
 
     #[test]

@@ -53,8 +53,11 @@ fn sent_revisions(response: &mut ResponseReceiver) -> Vec<(i64, i64)> {
         decoder.push(&data);
     }
     while let Ok(Some(message)) = decoder.next(usize::MAX) {
-        let response: WatchResponse = decode(&message).expect("a response");
-        sent.push((response.watch_id, response.header.expect("a header").revision));
+        let response: WatchResponse = decode(&message).expect("the response decodes");
+        sent.push((
+            response.watch_id,
+            response.header.expect("the response has a header").revision,
+        ));
     }
     sent
 }

@@ -80,7 +80,7 @@ fn compact(member: &mut SteppedMember, leader: &Leader) -> Result<Facts, Error> 
 /// Returns the disk of a member that has applied everything except the compaction.
 fn before(leader: &Leader) -> SimDisk {
     let disk = SimDisk::new();
-    let mut member = start(&disk).expect("an empty disk");
+    let mut member = start(&disk).expect("the member starts on an empty disk");
     replicate_up_to(&mut member, leader, leader.last() - 1).expect("the disk has no fault");
     member.stop().expect("the disk has no fault");
     disk.restart(Loss::Process);

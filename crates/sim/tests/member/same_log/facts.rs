@@ -82,7 +82,7 @@ fn collect_keys(member: &MemberState, facts: &mut Facts) {
         let key = Bytes::from_static(b"\0");
         let range_end = Bytes::from_static(b"\0");
         let all = RangeRequest { key, range_end, revision, ..RangeRequest::default() };
-        let (found, _) = reader.range(&all).expect("a revision that can be read");
+        let (found, _) = reader.range(&all).expect("the revision is readable");
         facts.insert(format!("keys at {revision}"), found.kvs.concat().into());
     }
 }

@@ -11,7 +11,7 @@ static SEED: OnceLock<u64> = OnceLock::new();
 
 /// Sets the seed, which takes effect for threads that start afterwards.
 pub(super) fn fix(seed: u64) {
-    SEED.set(seed).expect("one run per process");
+    SEED.set(seed).expect("each process has only one run");
 }
 
 /// Overrides the C library's `getrandom`. The standard library links to it weakly in order to allow this.

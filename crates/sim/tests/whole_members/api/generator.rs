@@ -48,7 +48,8 @@ impl<'a> Generator<'a> {
 
     /// Returns a Range, Put, DeleteRange or Txn.
     pub(super) fn request(&mut self) -> Request {
-        let operation = Schema::get().find("etcdserverpb.RequestOp").expect("a known message");
+        let operation =
+            Schema::get().find("etcdserverpb.RequestOp").expect("the message is in the schema");
         loop {
             let wire = Bytes::from(self.message(operation));
             let fits = wire.len() < self.world.settings.config.max_request_bytes / 2;

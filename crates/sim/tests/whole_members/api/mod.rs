@@ -192,8 +192,9 @@ fn simulate(profile: &'static Profile) -> Option<Outcome> {
     let scenario = std::env::var(SCENARIO).ok();
     let case = |seed| Case { profile, seed, scenario: scenario.as_deref() };
     if let Ok(actions) = std::env::var(ACTIONS) {
-        let actions: Vec<usize> = serde_json::from_str(&actions).expect("a list of numbers");
-        run_here(case(crate::number("ETCHED_SEED").expect("a seed")), &actions);
+        let actions: Vec<usize> =
+            serde_json::from_str(&actions).expect("the actions are a JSON list of numbers");
+        run_here(case(crate::number("ETCHED_SEED").expect("ETCHED_SEED is set")), &actions);
         return None;
     }
     let mut totals = Outcome::new();

@@ -311,7 +311,7 @@ impl Script {
 /// Returns the plan of a scenario. It has three members with authentication, unless the scenario changes that.
 pub(super) fn plan(name: &str, seed: u64) -> Plan {
     let (.., write) =
-        SCENARIOS.iter().find(|scenario| scenario.0 == name).expect("a known scenario");
+        SCENARIOS.iter().find(|scenario| scenario.0 == name).expect("the scenario exists");
     let mut settings = Plan::new(seed).settings;
     settings.size = 3;
     settings.auth = Auth::On;

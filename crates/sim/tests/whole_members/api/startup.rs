@@ -106,7 +106,7 @@ impl Process {
             watches,
             ..bootstrap::Environment::new(client.clone(), 1)
         };
-        let tokens = TokenProvider::new(&config.auth).expect("simple tokens");
+        let tokens = TokenProvider::new(&config.auth).expect("simple tokens need no keys");
         let parts = bootstrap::boot(
             config.clone(),
             initial_cluster.as_ref(),
@@ -116,7 +116,7 @@ impl Process {
             tokens,
         )?;
         check_opened(&parts, &survey, had_log).await?;
-        Ok((SteppedMember::start(parts).expect("a log that can be applied"), streams))
+        Ok((SteppedMember::start(parts).expect("the log can be applied"), streams))
     }
 
     fn url(&self) -> &str {

@@ -280,7 +280,11 @@ impl Evidence<'_> {
         let model = &self.history.model;
         let states = model.states_since(self.history.index_at(self.attempt.began));
         if self.attempt.is(&rpc::PROCLAIM) {
-            let leader = self.attempt.decode::<ProclaimRequest>().leader.expect("a leader");
+            let leader = self
+                .attempt
+                .decode::<ProclaimRequest>()
+                .leader
+                .expect("the request has a leader key");
             let kv = model.versions.get(&leader.key, model.current().revision);
             return self.message_starts_with(NOT_ELECTED)
                 && kv.is_none_or(|kv| kv.create_revision != leader.rev);

@@ -73,7 +73,7 @@ impl Channel {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(window).initial_connection_window_size(16 << 20);
         let (sender, mut connection) = builder.handshake(socket).await?;
-        let mut pings = connection.ping_pong().expect("a new connection");
+        let mut pings = connection.ping_pong().expect("the ping handle is taken only once");
         // Open streams keep a retired connection running.
         let connection = spawn_local(connection);
         // Like grpc-go, use a connection only after the server has answered.
@@ -91,7 +91,7 @@ impl Channel {
     pub(super) fn open(&self, method: &str, headers: HeaderMap) -> Option<Stream> {
         let Ready { mut sender, instance, .. } = self.ready.borrow().clone()?;
         let request = Request::post(format!("http://localhost/{method}")).body(());
-        let mut request = request.expect("a valid request");
+        let mut request = request.expect("the request is valid");
         *request.headers_mut() = headers;
         let Ok((response, requests)) = sender.send_request(request, false) else {
             self.ready.take();
@@ -154,7 +154,7 @@ impl Stream {
             let length = self.received.get(1..5).map(|mut length| length.get_u32() as usize);
             if let Some(length) = length.filter(|length| self.received.len() >= 5 + length) {
                 let message = self.received.split_to(5 + length).freeze().slice(5..);
-                return Ok(Some(M::decode(message).expect("a well-formed response")));
+                return Ok(Some(M::decode(message).expect("the response decodes")));
             }
             let Some(data) = body.data().await.transpose().map_err(transport_status)? else {
                 break;

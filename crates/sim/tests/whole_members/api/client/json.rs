@@ -21,16 +21,16 @@ pub(super) async fn call<M: Message + Default>(
     token: Option<&str>,
     half_closes: bool,
 ) -> Result<M, Status> {
-    let method = Schema::get().method(rpc.name).expect("a known method");
+    let method = Schema::get().method(rpc.name).expect("the method is in the schema");
     let mut body = Vec::new();
     let mut encoder = Encoder::new(method.input, Escape::Plain);
-    encoder.push(&message.encode_to_vec(), &mut body).expect("a valid message");
+    encoder.push(&message.encode_to_vec(), &mut body).expect("the message matches the schema");
     encoder.finish(&mut body).expect("the message is complete");
     let mut request = Request::post(format!("/v3/{}", rpc.route));
     if let Some(token) = token {
         request = request.header(AUTHORIZATION, token);
     }
-    let request = request.body(Bytes::from(body)).expect("a valid request");
+    let request = request.body(Bytes::from(body)).expect("the request is valid");
     let response = http1::exchange(socket, request, half_closes).await;
     let response = response.ok_or_else(|| Status::unavailable("transport: no response"))?;
     let mut text = response.body().clone();
@@ -41,7 +41,7 @@ pub(super) async fn call<M: Message + Default>(
         text = result.to_string().into();
     }
     let wire = decode(method.output, &text).expect("a response matches the schema");
-    Ok(M::decode(Bytes::from(wire)).expect("a well-formed response"))
+    Ok(M::decode(Bytes::from(wire)).expect("the response decodes"))
 }
 
 fn status(json: &Value) -> Status {

@@ -60,7 +60,7 @@ impl Command {
     /// Returns the command of a call to `method`, if the model knows it.
     pub(crate) fn from_call(method: &str, request: Bytes) -> Option<Self> {
         let schema = Schema::get();
-        let input = schema.method(method).expect("a known method").input;
+        let input = schema.method(method).expect("the method is in the schema").input;
         match schema.message(input).name.rsplit('.').next() {
             Some("LeaseKeepAliveRequest") => {
                 return pb::LeaseKeepAliveRequest::decode(request)
@@ -80,12 +80,13 @@ impl Command {
             _ => {}
         }
         // The entry of any other call has a field for its request.
-        let entry = schema.find("etcdserverpb.InternalRaftRequest").expect("a known message");
+        let entry =
+            schema.find("etcdserverpb.InternalRaftRequest").expect("the message is in the schema");
         let field =
             schema.message(entry).fields.iter().find(|field| field.kind == Kind::Message(input))?;
         let mut wire = Vec::new();
         prost::encoding::bytes::encode(field.number, &request, &mut wire);
-        Self::from_entry(Message::decode(Bytes::from(wire)).expect("a valid request"))
+        Self::from_entry(Message::decode(Bytes::from(wire)).expect("the request decodes"))
     }
 
     /// Whether a member serves the command without an entry.

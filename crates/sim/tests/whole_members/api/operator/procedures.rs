@@ -265,8 +265,11 @@ async fn damage_stores(site: &mut Site, order: &[usize]) {
     let path = site.machines[0].config.paths().store;
     let damaged = &order[usize::from(!damages_all)..];
     site.stop(damaged).await;
-    let intact: Vec<_> =
-        site.machines.iter().map(|machine| machine.disk.read(&path).expect("a store")).collect();
+    let intact: Vec<_> = site
+        .machines
+        .iter()
+        .map(|machine| machine.disk.read(&path).expect("the database file exists"))
+        .collect();
     for index in damaged {
         site.machines[*index]
             .disk
@@ -304,7 +307,12 @@ pub(super) async fn diverge(site: &mut Site, order: &[usize], have_leases_matche
     let victim = site.wait_for("a member does not start", async || site.running(order[0])).await;
     let id = 1 + site.rng.below_u64(1 << 40) as i64;
     let before = victim.repair.past_repairs.len();
-    victim.internals().lessor.lock().grant(id, 9000, victim.lifecycle.now()).expect("a new lease");
+    victim
+        .internals()
+        .lessor
+        .lock()
+        .grant(id, 9000, victim.lifecycle.now())
+        .expect("the lease ID is unused");
     drop(victim);
     if !have_leases_matched {
         site.start_each(&order[1..]).await;
@@ -335,7 +343,10 @@ pub(super) async fn diverge(site: &mut Site, order: &[usize], have_leases_matche
 async fn upgrade(site: &mut Site, order: &[usize]) {
     site.stop(order).await;
     for machine in &site.machines {
-        machine.disk.remove(Path::new("/data/member/peers")).expect("a member of a cluster");
+        machine
+            .disk
+            .remove(Path::new("/data/member/peers"))
+            .expect("a cluster member has a peers file");
     }
     site.start_each(order).await;
     site.check_data().await;

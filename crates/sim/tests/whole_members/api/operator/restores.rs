@@ -221,10 +221,10 @@ fn restored(site: &Site, index: usize, snapshot: &[u8]) -> SimDisk {
         background_threads: false,
         ..Default::default()
     };
-    let database = Database::open(snapshot.to_vec()).expect("a snapshot");
+    let database = Database::open(snapshot.to_vec()).expect("the snapshot is valid");
     RestoreDisk { disk: disk.clone(), open_store: &open_store, log }
         .restore(&plan, &database, &mut |_, _| ())
-        .expect("an empty disk");
+        .expect("the restore succeeds on an empty disk");
     disk
 }
 
@@ -270,7 +270,10 @@ fn copy(volume: &SimDisk) -> SimDisk {
 
 fn copy_tree(from: &SimDisk, to: &SimDisk, path: &Path) {
     let Ok(names) = from.list(path) else {
-        return from.read(path).and_then(|bytes| to.put(path, &bytes)).expect("a file");
+        return from
+            .read(path)
+            .and_then(|bytes| to.put(path, &bytes))
+            .expect("the file can be copied");
     };
     let parent = path.parent().expect("the root is not copied");
     to.create_dir(path).and_then(|()| to.sync_dir(parent)).expect("the disk has no fault");

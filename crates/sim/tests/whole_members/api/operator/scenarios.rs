@@ -66,7 +66,7 @@ pub(in super::super) fn all() -> Vec<Goal> {
 
 pub(in super::super) fn plan(name: &str, seed: u64) -> Plan {
     let (.., setup, scenario) =
-        SCENARIOS.iter().find(|scenario| scenario.0 == name).expect("a known scenario");
+        SCENARIOS.iter().find(|scenario| scenario.0 == name).expect("the scenario exists");
     setup.plan(seed, &[Procedure::Scenario(*scenario)])
 }
 

@@ -80,7 +80,7 @@ pub(in super::super) async fn replace(world: &Rc<World>, machine: &Machine, rng:
     machine
         .disk()
         .rename(&world.settings.config.data_dir, Path::new(&backup_path))
-        .expect("a data directory");
+        .expect("the data directory exists");
     machine.disk().sync_dir(Path::new("/")).expect("the disk has no fault");
     while find(client, url).await.is_none() {
         add(client, url, rng.chance(60), rng).await;
@@ -158,7 +158,7 @@ async fn add(client: &Client, url: &str, is_learner: bool, rng: &mut Rng) -> Opt
     match client.call::<pb::MemberAddResponse>(&rpc::ADD_MEMBER, &request(url)).await {
         Ok(response) => {
             client.world.count("added members", 1);
-            Some(response.member.expect("the new member").id)
+            Some(response.member.expect("the response has the new member").id)
         }
         Err(status) => {
             let is_invalid =
