@@ -131,7 +131,7 @@ func TestUncompactedStoreWarnsBeforeReachingQuota(t *testing.T) {
 	require.True(t, strings.HasSuffix(line.Text("time-left"), "s"), line)
 }
 
-func TestCompactNearQuotaCompactsOldestRevisions(t *testing.T) {
+func TestOldestRevisionsAreCompactedNearQuota(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	server := Start(t, Etched, "--quota-backend-bytes=4000000", "--feature-gates=CompactNearQuota=true")

@@ -177,7 +177,7 @@ func TestElectionWaitsForTimeoutWithoutFastFailover(t *testing.T) {
 }
 
 // ETCHED_RESETS_FOR=1h makes it a long run.
-func TestResetLinksAndRestartedProxiesCauseNoElectionAndLoseNoWrite(t *testing.T) {
+func TestResetLinksCauseNoElectionOrLostWrite(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	duration, _ := time.ParseDuration(os.Getenv("ETCHED_RESETS_FOR"))

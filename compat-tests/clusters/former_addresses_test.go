@@ -116,7 +116,7 @@ func TestLeaseRenewalsAvoidOtherClusterAtOldAddress(t *testing.T) {
 	withForeignServer(t, Etched, asOwnCluster)
 }
 
-func TestLeaseRenewalsAvoidOtherEtcdAtOldEtcdLeaderAddress(t *testing.T) {
+func TestLeaseRenewalsAvoidForeignEtcdAtOldLeaderAddress(t *testing.T) {
 	withForeignServer(t, Etcd, asOwnCluster)
 }
 

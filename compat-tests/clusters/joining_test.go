@@ -164,7 +164,7 @@ func TestRemovedMemberCannotRejoinUntilAddedAgain(t *testing.T) {
 }
 
 //test:long
-func TestWrongMountNeverReplacesQuorumAndCanBeUndone(t *testing.T) {
+func TestWronglyMountedMembersNeverReplaceAMajority(t *testing.T) {
 	forEachSetup(t, allJoinSetups, func(t *testing.T, u setup) {
 		members := u.start(t, 3).Members
 		unmount := func(s *Server) {

@@ -380,7 +380,7 @@ refuses 'Remove it first' sh cluster/manage.sh add n2=10.0.0.2
 	})
 }
 
-func TestInstallSetsClusterStateExistingForOlderClusterDir(t *testing.T) {
+func TestInstallUpdatesClusterStateFromOlderClusterDir(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
@@ -399,7 +399,7 @@ sh cluster/manage.sh restart
 	})
 }
 
-func TestAddTLSReportsAddressServerDoesNotListenOn(t *testing.T) {
+func TestAddingTLSFailsIfServerListensOnOtherAddress(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {

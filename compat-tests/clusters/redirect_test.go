@@ -185,7 +185,7 @@ func TestPartitionedLeaderRedirectsKeepAlive(t *testing.T) {
 	require.ErrorContains(t, err, "there is no connection available", "it must not wait for the request timeout")
 }
 
-func TestShutdownFailsNoGatewayKeepAlive(t *testing.T) {
+func TestGatewayKeepAlivesSurviveShutdown(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members, _ := behindRelays(t, threeEtched, 50*time.Millisecond)
@@ -287,7 +287,7 @@ func TestAuthenticatedClientFailsOverFromPartitionedMember(t *testing.T) {
 	require.NotNil(t, <-renewals, "the client has given its lease up")
 }
 
-func TestRequireLeaderLoginIsRedirectedOnHungDiskButNotSlowDisk(t *testing.T) {
+func TestLoginRequiringLeaderIsRedirectedOnlyIfDiskHangs(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, "--bcrypt-cost=4").Members

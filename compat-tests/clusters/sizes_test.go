@@ -53,7 +53,7 @@ func TestOldAndNewMemberReportSimilarSizeInUse(t *testing.T) {
 	Eventually(t, "equal sizes in use", func() bool { return math.Abs(float64(dbSizeInUse(t, old))/float64(dbSizeInUse(t, joined))-1) < 0.1 })
 }
 
-func TestSizeInUseMatchesDefragmentedSizeFarBelowQuota(t *testing.T) {
+func TestSizeInUsePredictsSizeAfterDefrag(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	server := Start(t, Etched)

@@ -166,7 +166,7 @@ func TestStatusIsReadOnlyAndItsAdviceFixesFullStore(t *testing.T) {
 	})
 }
 
-func TestStatusReportsLearnerEvenVotersAndSeparateClusters(t *testing.T) {
+func TestStatusReportsMembershipProblems(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	cluster := StartCluster(t, []Kind{Etched})
@@ -235,7 +235,7 @@ func TestStatusWarnsOfShortLivedPeerCertOnlyNearExpiry(t *testing.T) {
 	start(23*time.Hour).awaitFindings(2, "certificate-expires")
 }
 
-func TestStatusAndLogAdviceForStaleDataDirsDependsOnQuorum(t *testing.T) {
+func TestAdviceForStaleDataDirsDependsOnQuorum(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched).Members

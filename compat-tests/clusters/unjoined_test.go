@@ -114,7 +114,7 @@ func TestMultiEndpointClientsAvoidUnjoinedMember(t *testing.T) {
 	}
 }
 
-func TestMemberWithWrongPeerCertHoldsGRPCButServesHTTP2(t *testing.T) {
+func TestMemberWithWrongPeerCertServesHTTP2ButNotGRPC(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	peerCA := NewAuthority(t)
@@ -252,7 +252,7 @@ func TestAuthenticatedKeepAliveIsRedirectedByUnjoinedMember(t *testing.T) {
 	})
 }
 
-func TestUnjoinedMemberServesWhenHidingIsDisabled(t *testing.T) {
+func TestUnjoinedMemberServesIfFeatureGateIsOff(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members, relays := behindRelays(t, threeEtched, 0)

@@ -73,7 +73,7 @@ func TestCACertFlagAloneEnablesTLSForAllCommands(t *testing.T) {
 	}
 }
 
-func TestCommandsNameFlagOnTLSOrLoginError(t *testing.T) {
+func TestTLSAndLoginErrorsNameTheFlagToFix(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	ca := harness.NewAuthority(t)

@@ -107,7 +107,7 @@ func TestFirstReleaseBackupIsRestoredAndContinued(t *testing.T) {
 	b.matches(t, restored, 4)
 }
 
-func TestBackupWithShortBaseIsCompletedFromPiecesOrRejected(t *testing.T) {
+func TestBackupWithOutdatedSnapshotNeedsItsChangeFiles(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	b := releasedBackup(t)

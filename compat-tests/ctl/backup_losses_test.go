@@ -60,7 +60,7 @@ func TestBackupDoesNotSilentlyFallBackToOlderTimeline(t *testing.T) {
 	b.must(t, "verify")
 }
 
-func TestVerifyAllFailsForLostButNotPrunedOrSkippedRevisions(t *testing.T) {
+func TestVerifyAllFailsOnlyForLostRevisions(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	src, b := sourceOf(t, harness.Etched), inFolder(t)
@@ -94,7 +94,7 @@ func (b backups) failsVerifyAll(t *testing.T, message string) {
 	require.Contains(t, string(output), message)
 }
 
-func TestVerifyAllFailsForLossNextToSkippedRevisionsUntilPruned(t *testing.T) {
+func TestVerifyAllDetectsLossNextToSkippedRevisions(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	src, b := sourceOf(t, harness.Etched), inFolder(t)
@@ -164,7 +164,7 @@ func (b backups) copied(t *testing.T) backups {
 	return other
 }
 
-func TestBackupDetectsLostPiecesTimestampsAndOldestTimeline(t *testing.T) {
+func TestBackupDetectsLossOfChangesTimestampsOrTimeline(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	src, b := sourceOf(t, harness.Etched), inFolder(t)
@@ -273,7 +273,7 @@ func TestEncryptedBackupStatusListsSkippedChecksWithoutKey(t *testing.T) {
 }
 
 // The sample was pruned, has skipped a revision, and has lost its second timeline.
-func TestFirstBackupFormatWithNotesReportsGaps(t *testing.T) {
+func TestGapsAreReportedInBackupOfEarlyFormat(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	b := backups{place: filepath.Join("testdata", "backup-notes")}

@@ -13,7 +13,7 @@ import (
 	"etched.local/compat-tests/support/harness"
 )
 
-func TestMigrateRehearseAndCheckPassOnlyIfStartWorks(t *testing.T) {
+func TestMigrationChecksPassOnlyIfServerWouldStart(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd3516}, func(t *testing.T, kind harness.Kind) {
 		// The check waits longer for a response if the election timeout is longer.
 		const longElectionTimeout = "--election-timeout=5000"

@@ -118,7 +118,7 @@ func TestDocumentedDebianMigrationAndRollbackWork(t *testing.T) {
 	})
 }
 
-func TestUnitMigrationAdviceKeepsEtcdFromStartingEmpty(t *testing.T) {
+func TestSystemdMigrationAdviceKeepsEtcdFromStartingEmpty(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	m := newDebianMachine(t)

@@ -81,7 +81,7 @@ func TestStaleMemberRowsDoNotAffectMigrationOrRollback(t *testing.T) {
 	})
 }
 
-func TestSnapshotWithStaleMemberRowsYieldsLeaderMembership(t *testing.T) {
+func TestNewMemberIgnoresStaleMemberRowsInSnapshot(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd3516}, func(t *testing.T, _ harness.Kind) {
 		cluster := staleCluster(t, "--snapshot-count=3")
 		// After a restart, etcd has no entries before its last snapshot.

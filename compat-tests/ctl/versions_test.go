@@ -276,7 +276,7 @@ func TestEtcd34MigrationRequiresAllMembersStopped(t *testing.T) {
 	})
 }
 
-func TestMigrationKeepsMembersAndLeasesBeyondEtcd34ConsistentIndex(t *testing.T) {
+func TestMigrationFromEtcd34KeepsNewestMembersAndLeases(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd34}, func(t *testing.T, kind harness.Kind) {
 		for keys := range 2 {
 			src := sourceOf(t, kind)

@@ -48,7 +48,7 @@ func TestApiserverSurvivesEtcd35MigrationAndRollback(t *testing.T) {
 	moveInAndBack(t, etcd35, 3)
 }
 
-func TestApiserverSurvivesGrownEtcd3516ClusterMigrationAndRollback(t *testing.T) {
+func TestApiserverSurvivesMigrationOfGrownEtcd3516Cluster(t *testing.T) {
 	moveInAndBack(t, "etcd-3.5.16", 1)
 }
 

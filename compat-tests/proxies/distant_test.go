@@ -36,7 +36,7 @@ func (c heldConn) Read(buffer []byte) (int, error) {
 	return count, err
 }
 
-func TestHighLatencyClientSendsLargeRequestsUnthrottledWithinMemoryLimit(t *testing.T) {
+func TestLargeRequestsOfHighLatencyClientAreNotThrottled(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	// The time of a request follows the election timeout. On a busy machine, it must not expire.

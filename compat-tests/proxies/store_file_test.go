@@ -69,7 +69,7 @@ func TestWritebackErrorFailsCheckpointButBlockedSyscallDoesNot(t *testing.T) {
 	}
 }
 
-func TestColdCacheGetsRunOnBlockingThreads(t *testing.T) {
+func TestUncachedReadsRunOnBlockingThreads(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	reads, server := filepath.Join(t.TempDir(), "reads"), StartIn(t, Etched, []string{"GOMEMLIMIT=64MiB"})

@@ -56,7 +56,7 @@ func spilledBytes(server *Server) (bytes int64) {
 	return bytes
 }
 
-func TestUnreadHistoricalWatchesStayWithinMemoryLimitAndFreeDisk(t *testing.T) {
+func TestUnreadHistoricalWatchesExhaustNeitherMemoryNorDisk(t *testing.T) {
 	server := limitedServer(t, "96MiB")
 	want, conn := putRandomValues(t, server, 3, 1_000_000), dialSmallWindow(t, server.Client)
 	var calls []*lazyCall

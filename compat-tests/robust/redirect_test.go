@@ -67,7 +67,7 @@ func TestRejectedWriteFailsRoundOnlyIfProposed(t *testing.T) {
 	require.NoError(t, checkRefusedWrite(t, false))
 }
 
-func TestOneThirdOfCIGateRoundsRedirectClients(t *testing.T) {
+func TestAThirdOfCIRoundsEnableClientRedirects(t *testing.T) {
 	count := 0
 	for seed := range int64(30) {
 		if p := newPlan(seed+1, ""); redirects(p.Seed) {

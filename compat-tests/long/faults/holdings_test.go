@@ -222,7 +222,7 @@ func (r *result) kept(l library) string {
 	return fmt.Sprintf("%d / %d of %d", etcd, ours, total)
 }
 
-func TestHoldingCountsAsKeptOnlyIfUsableAfterRecovery(t *testing.T) {
+func TestHoldingALeaseOrWatchCountsOnlyIfItWorksAfterwards(t *testing.T) {
 	r := recovery{faultStart: time.UnixMilli(1000), at: time.UnixMilli(2000), version: 7}
 	during, after := time.UnixMilli(1500), time.UnixMilli(2500)
 	rejected := slices.Repeat(history{{after, "error", "etcdserver: invalid auth token"}}, rejectionsMax)
@@ -245,7 +245,7 @@ func TestHoldingCountsAsKeptOnlyIfUsableAfterRecovery(t *testing.T) {
 	}
 }
 
-func TestHoldingLossFailsOnlyIfSpecificToEtchedInEveryRun(t *testing.T) {
+func TestHoldingLessThanEtcdFailsOnlyIfSeenInEveryRun(t *testing.T) {
 	always, once, both, broken := fateKey{holding: "always"}, fateKey{holding: "once"}, fateKey{holding: "both"}, fateKey{holding: "broken"}
 	lost := fate{loss: silent}
 	etcd := fates{always: {}, once: {}, both: lost, broken: {loss: neverWorked}}

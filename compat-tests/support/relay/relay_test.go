@@ -92,7 +92,7 @@ func echoes(conn net.Conn, lines *bufio.Scanner, text string) bool {
 	return lines.Scan() && lines.Text() == text
 }
 
-func TestCutClosesConnectionsOpenedBeforeIDWasKnown(t *testing.T) {
+func TestCuttingLinkClosesConnectionsMadeBeforeIDWasKnown(t *testing.T) {
 	n, id := NewNetwork(0), &atomic.Uint64{}
 	address := echo(t, n, id.Load)
 	conn, lines := dialAsMember(t, address, 0xa)

@@ -54,7 +54,7 @@ mod tests {
     use crate::raft_request::{RequestKind, encode_message};
 
     #[test]
-    fn regranted_leases_lists_only_leases_revoked_then_granted() {
+    fn lease_counts_as_regranted_only_if_granted_after_a_revoke() {
         let revoke =
             |id| encode_message(1, RequestKind::LeaseRevoke, &pb::LeaseRevokeRequest { id });
         let grant =

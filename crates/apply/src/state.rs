@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_key_checks_every_lease_key_exactly_once() {
+    fn each_key_of_a_lease_is_visited_exactly_once() {
         let options = etched_lease::Options { min_ttl: 1, checkpoints: None };
         let lessor = Mutex::new(
             Lessor::restore::<Bytes, Bytes>(options, []).expect("an empty table restores"),

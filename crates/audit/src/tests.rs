@@ -62,7 +62,7 @@ fn keys_are_escaped_and_truncated_to_one_field() {
 }
 
 #[test]
-fn excluded_prefix_is_logged_only_for_wider_ranges_or_rejected_calls() {
+fn successful_calls_within_an_excluded_prefix_are_not_logged() {
     let log = start(None);
     for end in ["", "/leases/z", "/leases0", "/leases00", "/m", "\0"] {
         let key = "/leases/a".into();
@@ -81,7 +81,7 @@ fn excluded_prefix_is_logged_only_for_wider_ranges_or_rejected_calls() {
 }
 
 #[test]
-fn lease_end_with_many_keys_is_split_into_lines_on_the_proposing_member() {
+fn keys_of_an_ended_lease_are_split_across_log_lines() {
     let log = start(None);
     let keys = (0..=LINE_KEYS_MAX).map(|number| number.to_string().into()).collect();
     let notice = Notice::LeaseRevoked { id: 1, user: String::new(), keys };

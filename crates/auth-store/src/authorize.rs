@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn txn_puts_check_each_lease_once() {
+    fn lease_shared_by_puts_in_a_txn_is_checked_once() {
         let mut store = Store::default();
         for name in [ROOT, "app"] {
             let user = pb::AuthUserAddRequest { name: name.into(), ..Default::default() };

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
-    async fn password_is_cached_until_the_auth_revision_changes_or_it_idles() {
+    async fn cached_password_is_valid_only_for_its_auth_revision_and_expires_when_idle() {
         let cache = PasswordCache::new();
         let correct = cache.digest(b"secret", b"hash");
         assert!(!cache.contains(&correct, 0));

@@ -206,7 +206,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn logins_with_one_password_share_a_cached_check_until_the_store_changes() {
+    async fn concurrent_logins_with_the_same_password_share_a_cached_result() {
         let passwords = passwords();
         let hash = passwords.hash("secret".to_owned()).await.expect("the password can be hashed");
         let check = async |password| passwords.check(password, || stored(Some(&hash))).await;

@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn incremental_piece_encoding_matches_prost_encoding() {
+    fn events_encoded_one_by_one_match_prost_encoding() {
         let event = |key: &'static str| Event {
             kv: Some(KeyValue { key: key.into(), ..KeyValue::default() }),
             ..Event::default()

@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn bases_of_same_revision_sort_by_time_not_compaction_floor() {
+    fn base_snapshots_of_the_same_revision_are_sorted_by_time() {
         let older = Base { revision: 5, floor: 5, time: 1, id: 2 };
         assert!(older < Base { revision: 5, floor: 1, time: 2, id: 1 });
     }

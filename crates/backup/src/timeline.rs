@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn chain_picks_fewest_of_overlapping_pieces() {
+    fn chain_uses_as_few_change_files_as_possible() {
         let overlapping =
             timeline(&[(1, 4)], &[(5, 8), (8, 10), (5, 6), (6, 9), (9, 20), (10, 11), (7, 7)]);
         let chain: Vec<_> = overlapping
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_piece_ends_span_and_next_base_starts_new_span() {
+    fn missing_change_file_leaves_a_gap_until_the_next_snapshot() {
         let gap = timeline(&[(1, 4), (30, 40)], &[(5, 8), (9, 41), (41, 43)]);
         assert_eq!(spans(&gap), [(1, 7), (30, 42)]);
         for (revision, base) in
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_pieces_extend_span_end_time() {
+    fn empty_change_files_extend_the_restorable_time_span() {
         let mut idle = timeline(&[(1, 4)], &[(5, 8), (8, 8), (8, 8)]);
         idle.pieces[2].until = 70;
         assert_eq!(idle.spans()[0].until, 70);

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_older_etcd_version_is_held() {
+    fn cluster_version_can_be_held_only_at_an_older_etcd_version() {
         let found = [0, 4, 5, 6, 7]
             .map(|minor| held_version(Version::from_minor(minor)).map(|held| held.minor));
         assert_eq!(found, [None, Some(5), Some(5), Some(6), None]);
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_initial_version_is_set_while_a_member_is_unreachable() {
+    fn existing_cluster_version_is_kept_while_a_member_is_unreachable() {
         assert_eq!(decide(None, None, None), Decision::Set(MIN_CLUSTER));
         assert_eq!(decide(Some(version("3.0.0")), None, None), Decision::Keep);
         let target = Some(version("3.6.0"));

@@ -49,7 +49,7 @@ fn versions_are_compared_as_numbers() {
 }
 
 #[test]
-fn during_a_downgrade_only_a_cluster_of_the_next_version_is_joinable() {
+fn downgrading_member_can_join_only_a_cluster_one_minor_version_newer() {
     let (first, last) = joinable_versions(true).into_inner();
     assert_eq!((first.previous_minor(), last.previous_minor()), (OWN, OWN));
     let older = Version::parse("3.5.0").expect("the version is valid");

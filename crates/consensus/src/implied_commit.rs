@@ -31,7 +31,7 @@ mod tests {
     use crate::{ConfChangeKind, force_new_cluster};
 
     #[test]
-    fn only_a_later_conf_change_from_a_leader_implies_a_commit() {
+    fn conf_change_from_a_leader_implies_that_the_previous_one_is_committed() {
         let change =
             ConfChange { id: 7, kind: ConfChangeKind::AddNode, node_id: 4, context: Bytes::new() };
         let entry = |index| {

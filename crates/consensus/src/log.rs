@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_is_returned_once_unless_stale_or_removed() {
+    fn pending_snapshot_is_returned_only_once() {
         let is_offered = |index, withdraw: fn(&mut Log)| {
             let mut log = log();
             let mut snapshot = Snapshot::default();
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn follower_backlog_is_retained_only_if_complete_and_within_the_limit() {
+    fn follower_backlog_is_retained_only_within_the_size_limit() {
         let mut log = log();
         let backlog_start =
             |log: &Log, matched| log.backlog_after(matched).map(|retained| retained.above);

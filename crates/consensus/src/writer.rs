@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wal_opens_at_a_snapshot_that_keeps_enough_entries_or_at_the_oldest() {
+    fn wal_opens_at_the_newest_snapshot_that_keeps_enough_entries() {
         let mark = |index| SnapshotMark { index, term: 1, conf_state: None };
         let mark_index = |applied, catch_up_entries| {
             let found =

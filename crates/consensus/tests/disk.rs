@@ -223,7 +223,7 @@ fn member_with_a_hanging_disk_raises_its_term_only_once() {
 /// An entry is overwritten and then appended again. Between these two writes, the disk holds a different entry at that
 /// index, which would survive a crash.
 #[test]
-fn overwritten_and_reappended_entry_is_applied_only_after_its_second_write() {
+fn reappended_entry_is_applied_only_after_it_is_persisted_again() {
     let mut group = Group::new(&[1, 2, 3]);
     group.at(1).disk_works = false;
     let entry = |index, term| raftpb::Entry {
@@ -388,7 +388,7 @@ fn late_duplicate_append_does_not_lower_the_pending_ack() {
 }
 
 #[test]
-fn each_leader_disk_stall_requests_a_transfer_to_an_active_voter() {
+fn leader_requests_a_transfer_each_time_its_disk_stalls() {
     let voters = [1, 2, 3];
     let learners = [4];
     let members = [1, 2, 3, 4].map(|id| (id, Member::new(id, &voters, &learners)));
@@ -511,7 +511,7 @@ fn disk_stall_extends_a_campaign_by_at_most_two_election_timeouts() {
 }
 
 #[test]
-fn leader_stays_if_followers_are_silent_during_equally_slow_fsyncs() {
+fn leader_with_slow_fsyncs_tolerates_equally_slow_followers() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(1).disk_works = false;
     for _ in 0..5 {
@@ -530,7 +530,7 @@ fn leader_stays_if_followers_are_silent_during_equally_slow_fsyncs() {
 }
 
 #[test]
-fn slow_fsyncs_delay_step_down_of_a_partitioned_leader_by_two_timeouts() {
+fn partitioned_leader_with_slow_fsyncs_steps_down_two_election_timeouts_later() {
     for (sync_ticks, expected) in [(2, 0), (3, 2 * ELECTION_TICKS), (40, 2 * ELECTION_TICKS)] {
         let mut group = Group::led_by(1, &[1, 2, 3]);
         let mut overdue = 0;

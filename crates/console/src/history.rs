@@ -289,7 +289,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn probes_include_oldest_revision_and_cover_short_ranges_fully() {
+    fn sampled_revisions_always_include_the_oldest() {
         assert!(probes(7, 7).is_empty());
         assert!(probes(7, 7 + PROBES).into_iter().eq((7..7 + PROBES).rev()));
         let samples = probes(7, 1_000_000);

@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exchange_moves_no_files_if_member_dir_was_replaced_after_export() {
+    fn no_files_are_moved_if_member_dir_was_replaced_after_export() {
         for marker in [MOVING_OUT, MOVING_IN] {
             let root = tempfile::tempdir().unwrap();
             let exchange = Exchange::new(root.path());

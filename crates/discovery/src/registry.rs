@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn auth_errors_are_not_retried_and_drop_a_stale_token() {
+    async fn auth_errors_are_not_retried_and_a_stale_token_is_dropped() {
         let (healthy, requests) = responding_server("0", "").await;
         for (status, reason, kept) in [
             ("7", "etcdserver: permission denied", true),

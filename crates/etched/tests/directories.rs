@@ -306,7 +306,7 @@ fn failed_migration_prints_one_line_and_leaves_no_output() {
 }
 
 #[test]
-fn defrag_does_not_make_the_store_of_a_killed_server_restorable() {
+fn store_of_a_killed_server_cannot_be_restored_even_after_defrag() {
     let (_temp_dir, directory) = directory_with("snapshot", SNAPSHOT);
     run_ok(&directory, "snapshot restore snapshot --data-dir data");
     let restore = "snapshot restore data/member/snap/db --skip-hash-check --data-dir";

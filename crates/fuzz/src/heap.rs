@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peak_counts_concurrent_allocations_and_excludes_earlier_ones() {
+    fn peak_memory_excludes_earlier_and_freed_allocations() {
         let before = black_box(vec![0_u8; 1000]);
         let (kept, peak) = measure_peak(|| {
             drop(black_box(vec![1_u8; 5000]));

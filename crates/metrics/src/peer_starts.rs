@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn restarts_are_listed_for_an_hour_excluding_first_starts_and_retries() {
+    fn peer_restarts_are_listed_for_an_hour() {
         let starts = PeerStarts::default();
         let begin = Instant::now();
         let at = |seconds| begin + Duration::from_secs(seconds);

@@ -146,7 +146,7 @@ fn segment_ending_mid_record_is_repaired() {
 }
 
 #[test]
-fn full_disk_fails_only_after_preallocated_segments_are_used() {
+fn writes_to_a_full_disk_fail_only_after_preallocated_segments_are_used() {
     let disk = SimDisk::new();
     let mut wal = new_log(&disk);
     disk.set_capacity(Some(disk.reserved_bytes()));

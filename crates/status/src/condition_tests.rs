@@ -34,7 +34,7 @@ fn exported_conditions_are_reported_even_if_unknown() {
 }
 
 #[test]
-fn repeated_crashes_warn_temporarily_but_cluster_wide_crash_does_not() {
+fn repeated_crashes_cause_a_temporary_warning() {
     for (counts, leaders, age, expected) in [
         ([0, 0, 3], [1, 1, 1], 239, "crashes-repeated m3"),
         ([2, 1, 0], [1, 1, 1], 5, "crashes-repeated m1"),
@@ -61,7 +61,7 @@ fn repeated_crashes_warn_temporarily_but_cluster_wide_crash_does_not() {
 }
 
 #[test]
-fn four_restarts_warn_temporarily_but_in_process_restarts_do_not() {
+fn four_process_restarts_cause_a_temporary_warning() {
     for (ages, uptime, crashes, expected) in [
         (&[5, 60, 120, 180][..], 9, 0, "restarts-repeated m3"),
         (&[0, 0, 1, 1], 2, 0, "restarts-repeated m3"),

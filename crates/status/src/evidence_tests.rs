@@ -76,7 +76,7 @@ fn suggested_compaction_excludes_endpoints_of_other_clusters() {
 }
 
 #[test]
-fn etcd_nospace_advice_compacts_only_if_needed_and_keeps_corrupt_alarm() {
+fn advice_for_a_full_etcd_includes_compaction_only_if_needed() {
     let full = "etcd_server_quota_backend_bytes 100\netcd_mvcc_db_total_size_in_bytes 99";
     for (in_use, alarms, expected) in [
         (10, &["NOSPACE"][..], "; etcdctl defrag; etcdctl alarm disarm)"),
@@ -99,7 +99,7 @@ fn etcd_nospace_advice_compacts_only_if_needed_and_keeps_corrupt_alarm() {
 }
 
 #[test]
-fn missing_compaction_on_etcd_is_reported_after_a_day_without_compact_command() {
+fn etcd_is_reported_after_a_day_without_compaction() {
     for (age, expected) in [(60, ""), (90_000, "no-compaction -")] {
         let metrics = format!(
             "etcd_server_quota_backend_bytes 100\netcd_mvcc_db_total_size_in_bytes 30\n\
@@ -113,7 +113,7 @@ fn missing_compaction_on_etcd_is_reported_after_a_day_without_compact_command() 
 }
 
 #[test]
-fn unit_start_is_suggested_only_on_host_without_other_members() {
+fn starting_the_service_is_suggested_only_on_a_host_without_other_members() {
     let refused_metric = "etched_peer_stream_failed{cause=\"refused\",peer=\"3\"} 1";
     for (host, expected) in [
         (
@@ -161,7 +161,7 @@ fn suggested_start_command_uses_the_enabled_unit() {
 }
 
 #[test]
-fn unit_start_is_not_suggested_for_member_that_never_joined() {
+fn starting_the_service_is_not_suggested_for_a_member_that_never_joined() {
     let mut list = list("m", &[1, 2, 4]);
     list.members[2].client_ur_ls.clear();
     let report = diagnose(&Cluster::new(Some(&list), vec![serving(1, ""), serving(2, "")]));

@@ -134,7 +134,7 @@ fn repeated_pauses_are_reported_but_steady_latency_and_single_pause_are_not() {
 }
 
 #[test]
-fn follower_only_read_pauses_blame_leader_link() {
+fn leader_link_is_blamed_if_reads_pause_only_on_followers() {
     let cases: [([&[u64]; 3], &str); 7] = [
         ([&[228, 210], &[233, 231, 238, 187], &[263, 228, 353, 241]], "link-slow m1"),
         ([&[], &[262, 249], &[241, 183]], "link-slow m1"),
@@ -216,7 +216,7 @@ fn unobserved_member_makes_health_unknown() {
 }
 
 #[test]
-fn hanging_disks_on_quorum_mean_unavailable_despite_reads() {
+fn cluster_is_unavailable_if_a_majority_of_disks_hang() {
     let stalled = |id| serving(id, "etched_wal_write_pending_seconds 5");
     let report = report("m", [serving(1, ""), stalled(2), stalled(3)]);
     assert_eq!(finding_ids(&report), "no-quorum -, disk-hangs m2, disk-hangs m3");
@@ -301,7 +301,7 @@ fn split_brain_requires_simultaneously_different_member_lists() {
 }
 
 #[test]
-fn member_lists_under_one_leader_are_reported_only_if_simultaneously_different() {
+fn member_lists_are_reported_only_if_they_differ_at_the_same_time() {
     const ALL: &[u64] = &[1, 2, 3];
     const FEWER: &[u64] = &[1, 3];
     let start = Instant::now();

@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn deleted_margin_file_is_recreated_only_after_reopen() {
+    fn deleted_reserve_file_is_recreated_only_after_reopen() {
         let directory = tempfile::tempdir().unwrap();
         let margin = directory.path().join("margin");
         let open = || FileMedium {

@@ -691,7 +691,7 @@ fn full_disk_rejects_commit_until_space_is_freed() {
 }
 
 #[test]
-fn deletions_may_use_margin_on_full_disk() {
+fn deletions_may_use_reserved_space_on_a_full_disk() {
     let medium = MemMedium::default();
     let (storage, _) = medium.open().unwrap();
     let mut workload = Workload::new(42);
@@ -718,7 +718,7 @@ fn deletions_may_use_margin_on_full_disk() {
 }
 
 #[test]
-fn record_bytes_bounds_actual_space_for_all_lengths() {
+fn estimated_record_size_is_an_upper_bound_on_disk_usage() {
     let mut random = Rng::new(44);
     for length in [30, 100, 600, 1500, 2100, 4000, 4060, 5000, 9000, 100_000] {
         let medium = MemMedium::default();

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn lower_of_the_system_and_go_variable_limits_applies() {
+    fn go_variables_can_lower_but_not_raise_the_system_limits() {
         let memory = |cgroup, go_value| limits(cgroup, &[("GOMEMLIMIT", go_value)]).memory;
         assert_eq!(memory("max", ""), None);
         assert_eq!(memory("2048", "1KiB"), Some(Limit { value: 1024, source: "GOMEMLIMIT" }));

@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn own_renames_deleted_files_and_restored_directories_are_not_replacements() {
+    fn harmless_file_changes_do_not_count_as_replacing_a_pinned_path() {
         let root = tempfile::tempdir().unwrap();
         let [data, moved] = ["data", "away"].map(|name| root.path().join(name));
         let pins = pinned(&data);

@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reserved_blocks_need_resuid_resgid_or_a_capability() {
+    fn only_privileged_users_may_use_reserved_blocks() {
         const HOST: &str = "  0  0 4294967295\n";
         for (options, user, capabilities, uid_map, expected) in [
             ("rw", 0, "0", HOST, true),

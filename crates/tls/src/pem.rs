@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_blocks_that_go_accepts_are_strict() {
+    fn block_is_marked_strict_only_if_go_accepts_it() {
         for (text, is_readable, is_strict) in [
             ("-----BEGIN A-----\nAAE=\n-----END A-----", true, true),
             ("x\n-----BEGIN A-----\t\r\nk: v\r\n\r\nAA E=\r\n-----END A----- \r\nx", true, true),

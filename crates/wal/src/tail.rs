@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn single_write_is_states_then_entries_and_state_or_one_snapshot() {
+    fn only_certain_record_sequences_can_come_from_a_single_write() {
         use crate::record::{ENTRY as E, SNAPSHOT as M, STATE as S};
         for kinds in [&[S, S, E, E, S][..], &[E], &[S], &[S, M], &[E, S]] {
             assert!(fits(kinds), "{kinds:?}");

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_part_or_value_error_names_it() {
+    fn error_names_the_missing_part_or_value() {
         let report = parse(REPORT.as_bytes()).unwrap();
         assert!(report.part("during").unwrap_err().contains("during"));
         assert!(report.value("leases").unwrap_err().contains("leases"));

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_selects_many_client_scenarios_and_only_filters_them() {
+    fn scenarios_of_the_clients_group_can_be_filtered() {
         assert!(chosen("clients", 0).contains(&"mixed"));
         assert_eq!(chosen("clients --only lock", 0), ["lock", "leader-lock", "followers-lock"]);
         assert_eq!(chosen("clients-alone --only lock", 0), ["lock"]);
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn page_selects_all_documented_scenarios() {
+    fn page_group_selects_all_documented_scenarios() {
         let first = chosen("page", 0);
         assert!(
             ["put-100", "keys", "hang", "moving", "flood-lists"]
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn headline_runs_kubernetes_scenario_in_every_round() {
+    fn headline_group_runs_the_kubernetes_scenario_in_every_round() {
         for line in ["headline", "kubernetes"] {
             assert_eq!(chosen(line, 2), ["kubernetes"]);
         }
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn explicit_options_override_short_in_any_position() {
+    fn explicit_options_override_the_short_flag_in_any_position() {
         let scale = options("--keys 7 --short").unwrap().scale;
         assert_eq!((scale.keys, scale.rounds), (7, Scale::SHORT.rounds));
     }

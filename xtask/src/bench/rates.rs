@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_etcd_maximum_sets_rate_for_both_servers() {
+    fn rate_for_both_servers_comes_from_the_first_etcd_measurement() {
         let mut rates = Rates::default();
         assert_eq!(rates.rate("put", true, 1000.0), Ok(700.0));
         assert_eq!(rates.rate("put", false, 9000.0), Ok(700.0));

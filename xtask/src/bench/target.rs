@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn not_behind_target_ignores_ratio_for_small_values() {
+    fn small_values_meet_a_relative_target_at_any_ratio() {
         assert_eq!(Bound::NotBehind(1.0).check(0.9, 30.0, true), TargetOutcome::Met);
         assert_eq!(Bound::NotBehind(1.0).check(1.1, 2.1, true), TargetOutcome::Missed);
         assert_eq!(Bound::NotBehind(1.0).check(50.0, 1.9, true), TargetOutcome::Met);

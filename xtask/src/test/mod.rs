@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn each_set_extends_the_smaller_set_and_excludes_search() {
+    fn each_set_of_stages_includes_the_smaller_set() {
         let gate = selected(&["gate"]);
         let all = selected(&["all"]);
         assert!(gate.starts_with(&selected(&[])) && all.starts_with(&gate));
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_all_set_enables_etched_test_all() {
+    fn etched_test_all_variable_is_set_only_for_the_full_run() {
         for is_all in [false, true] {
             let jobs = jobs(&select(&["robust"]).unwrap(), true, is_all);
             let mut variables = jobs.last().unwrap().commands[0].get_envs();

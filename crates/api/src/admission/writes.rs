@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn lagging_flusher_admits_only_deletes_and_a_few_small_writes() {
+    fn only_deletes_and_a_few_small_writes_are_admitted_while_the_flusher_lags() {
         let semaphore = FairSemaphore::new(Window::new(Budgets::default(), || true));
         let admitted: Vec<_> = std::iter::from_fn(|| semaphore.try_acquire(BUSY, SMALL)).collect();
         assert_eq!(admitted.len(), EXEMPT_WRITES_MAX);

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn last_call_to_leave_deletes_the_shared_key() {
+    fn shared_key_is_deleted_when_its_last_call_ends() {
         let held_keys = with_calls(2);
         held_keys.record_put(&KEY, created(7));
         assert_eq!(held_keys.leave(&KEY), None);
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn keep_does_not_apply_to_a_recreated_key() {
+    fn recreated_key_is_deleted_even_if_the_earlier_key_was_kept() {
         let held_keys = with_calls(2);
         held_keys.record_put(&KEY, created(7));
         held_keys.keep(&KEY, 7);

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_share_a_tick_and_queue_beyond_the_limit() {
+    fn notifications_over_the_limit_wait_for_a_later_tick() {
         let budget = ProgressBudget::default();
         let start = Instant::now();
         let reserve = |millis, count| {

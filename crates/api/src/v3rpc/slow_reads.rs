@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_slow_reads_are_recorded_and_expire_after_the_cooldown() {
+    fn slow_read_counts_as_recent_until_the_cooldown_ends() {
         let reads = SlowReads::new();
         let now = Instant::now();
         reads.record_between(now, now + SLOW_THRESHOLD / 2);

@@ -140,7 +140,7 @@ fn compaction_persists_scheduled_then_finished_revision() {
 }
 
 #[test]
-fn visit_deletions_includes_nested_transactions() {
+fn deletions_in_nested_transactions_are_visited() {
     let mut outer = txn([deletion("a"), Op::RequestTxn(txn([deletion("b")]))]);
     outer.failure = txn([deletion("c")]).success;
     let mut keys = Vec::new();

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_during_base_schedules_another_base() {
+    fn gap_during_base_snapshot_schedules_another_snapshot() {
         let mut bases = BaseScheduler::default();
         assert!(bases.try_start(0));
         bases.record_gap();

@@ -11,7 +11,7 @@ use crate::{CheckDepth, Encryption, Error, KeyRange, Writer, health};
 
 #[test]
 #[allow(deprecated, reason = "age-keygen generates X25519 keys by default")]
-fn public_key_only_writer_merges_pieces_and_stores_fingerprint() {
+fn encrypted_backup_is_written_without_the_private_key() {
     let classic_identity = age::x25519::Identity::generate();
     let post_quantum = age::pq::Identity::generate();
     let pairs = [

@@ -62,7 +62,7 @@ fn incremental_key_fingerprint_matches_only_the_same_keys() {
 }
 
 #[test]
-fn revision_at_time_flags_clock_overlap_and_uses_correct_clock() {
+fn lookup_by_time_reports_ambiguity_after_a_clock_jump() {
     let cluster = Cluster::new(80);
     // Step the clock so that revisions 41 to 43 have the timestamps of revisions 61 to 63, or of revisions 21 to 23.
     for (step, requested_time) in [(20, 62), (-20, 22)] {

@@ -215,7 +215,7 @@ fn verify_distinguishes_concurrent_prune_from_data_loss() {
 }
 
 #[test]
-fn discard_keeps_parts_of_base_stored_despite_error() {
+fn snapshot_stored_despite_an_error_is_not_discarded() {
     for stores_last in [false, true] {
         let (directory, repository) = directory();
         let directory = LocalFileSystem::new_with_prefix(directory.path()).unwrap();

@@ -45,7 +45,7 @@ async fn prune(repository: &Repository, keep: Retention) {
 }
 
 #[test]
-fn missing_last_pieces_are_reported_even_after_next_writer_skips_them() {
+fn loss_of_the_newest_change_files_is_reported() {
     let (directory, repository) = directory();
     let cluster = Cluster::new(50);
     run(async {
@@ -89,7 +89,7 @@ fn lost_timestamps_are_reported_until_pruned() {
 }
 
 #[test]
-fn writer_killed_between_base_and_pieces_reports_no_loss() {
+fn changes_left_unsaved_by_a_killed_writer_are_not_reported_as_lost() {
     let (_directory, repository) = directory();
     let cluster = Cluster::new(50);
     run(async {
@@ -132,7 +132,7 @@ fn concurrent_writer_causes_no_false_gaps() {
 }
 
 #[test]
-fn verify_without_notes_reports_end_time_and_later_cluster_revision() {
+fn verify_reports_that_the_cluster_was_ahead_of_the_backup() {
     let (_directory, repository) = directory();
     run(async {
         write_timeline(&repository, NAME, 20, 30).await;
@@ -189,7 +189,7 @@ fn interrupted_prune_never_reports_timeline_as_lost() {
 }
 
 #[test]
-fn missing_base_in_skipped_or_pruned_range_is_reported_until_expired() {
+fn lost_snapshot_is_reported_even_among_skipped_or_pruned_revisions() {
     for (note, kind) in
         [(Note::Skipped { first: 11, last: 40 }, Skipped), (Note::Pruned(40), Pruned)]
     {

@@ -228,7 +228,7 @@ fn objects(directory: &Path, kind: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn corrupt_piece_is_reported_and_missing_piece_ends_restorable_span() {
+fn corrupt_or_missing_change_file_is_detected() {
     let (directory, repository) = directory();
     let cluster = Cluster::new(80);
     run(async {
@@ -273,7 +273,7 @@ fn truncated_snapshot_is_rejected_as_base() {
 }
 
 #[test]
-fn piece_merge_survives_kills_and_concurrent_readers() {
+fn merging_change_files_survives_kills_and_concurrent_readers() {
     let cluster = Cluster::new(80);
     let mut has_merged = false;
     for remaining_writes in 1.. {

@@ -26,7 +26,7 @@ pub(super) async fn write_timeline(
 }
 
 #[test]
-fn late_events_are_recorded_as_a_pause_across_pieces() {
+fn late_events_are_recorded_as_a_pause_across_change_files() {
     let (_directory, repository) = directory();
     let cluster = Cluster::new(80);
     run(async {
@@ -68,7 +68,7 @@ fn late_events_are_recorded_as_a_pause_across_pieces() {
 }
 
 #[test]
-fn missing_piece_fails_verification_of_latest_revision() {
+fn missing_change_file_fails_verification_of_latest_revision() {
     let (directory, repository) = directory();
     let cluster = Cluster::new(80);
     run(async {
@@ -145,7 +145,7 @@ fn prune_keeps_old_timeline_until_next_has_a_base() {
 }
 
 #[test]
-fn piece_size_limit_counts_memory_of_small_deletions() {
+fn memory_of_small_deletions_counts_toward_the_change_file_limit() {
     let (_directory, repository) = directory();
     let mut writer = Writer::new(repository, NAME, Revision::start_of(2), 0);
     let kv = KeyValue { key: "k".into(), mod_revision: 2, ..KeyValue::default() };

@@ -99,7 +99,7 @@ fn restored_data_dir_has_keys_at_revision_and_only_attached_leases() {
 }
 
 #[test]
-fn corrupt_piece_aborts_restore_and_leaves_no_data_dir() {
+fn corrupt_change_file_aborts_restore_and_leaves_no_data_dir() {
     let (place_directory, repository) = directory();
     let cluster = Cluster::new(80);
     run(async {

@@ -102,7 +102,7 @@ fn five_members_fail_over_before_the_election_timeout_in_any_message_order() {
 }
 
 #[test]
-fn member_with_the_longest_log_wins_despite_avoid_leadership() {
+fn member_with_the_longest_log_wins_even_if_it_avoids_leadership() {
     for avoiding_ids in [&[][..], &[3]] {
         let mut group = group(&[1, 2, 3], avoiding(avoiding_ids));
         group.propose(1, "acknowledged");
@@ -136,7 +136,7 @@ fn member_that_sees_all_peers_down_keeps_its_leader() {
 }
 
 #[test]
-fn disabled_fast_failover_ignores_down_reports_and_binds_no_proposals() {
+fn leader_down_reports_are_ignored_if_fast_failover_is_disabled() {
     let mut group = group(&[1, 2, 3], |config| Config { fast_failover: config.id != 1, ..config });
     assert_eq!(group.at(2).node.propose_bound([Bytes::new()]).unwrap(), Proposed::Unbound);
     let mut group = self::group(&[1, 2, 3], |config| Config { fast_failover: false, ..config });
@@ -145,7 +145,7 @@ fn disabled_fast_failover_ignores_down_reports_and_binds_no_proposals() {
 }
 
 #[test]
-fn duplicated_bound_proposal_is_appended_once() {
+fn proposal_forwarded_twice_is_appended_once() {
     let mut group = group(&[1, 2, 3], |config| config);
     let (binding, message) = forwarded(&mut group);
     group.wire.extend([message.clone(), message]);
@@ -155,7 +155,7 @@ fn duplicated_bound_proposal_is_appended_once() {
 }
 
 #[test]
-fn bound_proposal_is_not_forwarded_or_accepted_in_a_later_term() {
+fn forwarded_proposal_is_dropped_after_a_term_change() {
     let mut group = group(&[1, 2, 3], |config| config);
     let (_, message) = forwarded(&mut group);
     for (from, to) in [(1, 3), (3, 1)] {
@@ -169,7 +169,7 @@ fn bound_proposal_is_not_forwarded_or_accepted_in_a_later_term() {
 }
 
 #[test]
-fn avoid_leadership_member_loses_the_election_to_a_willing_one() {
+fn member_that_avoids_leadership_loses_the_election_to_a_willing_one() {
     for is_reported in [true, false] {
         let mut group = group(&[1, 2, 3], avoiding(&[2]));
         report_down(&mut group, 1, if is_reported { &[2, 3] } else { &[] }, false);
@@ -178,7 +178,7 @@ fn avoid_leadership_member_loses_the_election_to_a_willing_one() {
 }
 
 #[test]
-fn avoid_leadership_leader_transfers_only_to_a_willing_member() {
+fn leader_that_avoids_leadership_transfers_only_to_a_willing_member() {
     let mut group = group(&[1, 2, 3], avoiding(&[1, 3]));
     group.partitioned.insert(2);
     tick_all(&mut group, 4 * ELECTION_TICKS);

@@ -222,7 +222,7 @@ fn follower_acks_entries_but_not_commit_only_appends() {
 }
 
 #[test]
-fn commit_only_append_gets_a_response_if_it_acks_more_or_is_rejected() {
+fn commit_only_append_is_answered_if_the_leader_needs_the_response() {
     for (index, log_term) in [(1, 1), (7, 1)] {
         let mut group = Group::led_by(1, &[1, 2]);
         group.propose(1, "a");

@@ -223,7 +223,7 @@ fn member_with_a_high_term_and_stale_membership_does_not_block_an_election() {
 }
 
 #[test]
-fn stale_vote_request_gets_a_rejection_only_if_needed_to_spread_the_term() {
+fn stale_vote_request_is_answered_only_to_tell_the_sender_the_term() {
     let mut group = with_a_member_behind(&[1, 2, 3], &[]);
     refusals(&mut group, MessageType::MsgHeartbeat, 1, 100);
     assert_eq!(refusals(&mut group, MessageType::MsgVote, 4, 5), [], "there is a leader");

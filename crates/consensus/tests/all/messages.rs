@@ -100,7 +100,7 @@ fn invalid_sender_or_recipient_is_rejected() {
 
 /// The proposal was sent to a leader that was paused, and had been deposed by the time it resumed.
 #[test]
-fn proposal_forwarded_back_to_its_origin_is_accepted_if_it_now_leads() {
+fn leader_accepts_its_own_proposal_when_it_is_forwarded_back() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     let entries = vec![Entry { data: Some("k".into()), ..Entry::default() }];
     let proposal =

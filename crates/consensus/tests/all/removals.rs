@@ -77,7 +77,7 @@ fn removed_member_with_an_older_term_reports_its_commit_index() {
 }
 
 #[test]
-fn stale_pre_vote_rejection_without_a_new_commit_does_not_end_a_campaign() {
+fn stale_pre_vote_rejection_does_not_end_a_campaign() {
     let mut group = Group::led_by(1, &[1, 2]);
     let old = group.at(1).node.term();
     let from_member_1 = |kind: MessageType, term| Message {
@@ -193,7 +193,7 @@ fn commit_with_hanging_disk(group: &mut Group, change: &ConfChange) -> u64 {
 }
 
 #[test]
-fn follower_of_two_learns_of_its_removal_after_the_leader_persists_the_commit() {
+fn sole_follower_learns_of_its_removal_after_the_leader_persists_the_commit() {
     let mut group = Group::led_by(1, &[1, 2]);
     let index = commit_with_hanging_disk(&mut group, &remove(2));
     // Heartbeats and ReadIndex responses also carry the commit index.
@@ -208,7 +208,7 @@ fn follower_of_two_learns_of_its_removal_after_the_leader_persists_the_commit() 
 }
 
 #[test]
-fn other_conf_changes_are_announced_before_the_leader_persists_the_commit() {
+fn commit_of_a_conf_change_is_normally_sent_before_the_leader_persists_it() {
     let addition = ConfChange { kind: ConfChangeKind::AddNode, ..remove(3) };
     let cases: [(&[u64], _); 4] =
         [(&[1, 2], remove(1)), (&[1, 2], remove(9)), (&[1, 2], addition), (&[1, 2, 3], remove(2))];

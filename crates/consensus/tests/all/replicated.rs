@@ -30,7 +30,7 @@ fn write_mebibytes(group: &mut Group, count: usize) -> [bool; 3] {
 }
 
 #[test]
-fn fully_replicated_entries_are_freed_unless_few_or_not_yet_stored() {
+fn fully_replicated_entries_are_freed_once_enough_are_stored() {
     let mut group = group();
     group.at(2).node.set_stored(0);
     assert_eq!(write_mebibytes(&mut group, 3), [true; 3]);

@@ -92,7 +92,7 @@ fn second_snapshot_is_rejected_until_the_first_is_installed() {
 
 /// raft-rs panics if a snapshot is applied before it is reported as persisted.
 #[test]
-fn snapshot_is_installed_only_once_persisted_despite_a_replaced_next_entry() {
+fn snapshot_is_not_installed_before_it_is_persisted() {
     let mut group = lagging();
     let message = offered(&mut group);
     let term = message.term();
@@ -337,7 +337,7 @@ fn member_gets_a_new_snapshot_if_the_spill_fails_or_stalls() {
 }
 
 #[test]
-fn former_leader_drops_its_spill() {
+fn former_leader_drops_its_spilled_entries() {
     let (mut group, spilled) = after_a_long_snapshot();
     group.at(1).node.transfer_leader(2);
     group.run();

@@ -18,7 +18,7 @@ fn message(kind: MessageType, from: u64, term: u64) -> Message {
 }
 
 #[test]
-fn member_with_a_deferred_campaign_grants_pre_votes_only_after_the_timeout() {
+fn follower_with_a_hanging_disk_grants_pre_votes_only_after_the_election_timeout() {
     // Try many seeds, so that some of them produce the shortest possible election timeout.
     for seed in 0..50 {
         for (ticks, votes) in [(ELECTION_TICKS - 1, 0), (ELECTION_TICKS, 1)] {

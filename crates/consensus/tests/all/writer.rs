@@ -88,7 +88,7 @@ fn segments_for_slow_followers_use_at_most_a_quarter_of_the_free_space() {
 }
 
 #[test]
-fn full_disk_reports_remaining_bytes_and_retries_after_segment_removal() {
+fn writer_reports_a_full_disk_until_space_is_freed() {
     let disk = SimDisk::new();
     let mut writer = writer(&disk);
     assert_eq!(writer.remaining_bytes_if_full(), None);

@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn member_rows_differing_from_wal_are_rejected_only_before_3_6() {
+    fn stored_members_must_match_the_wal_only_before_etcd_3_6() {
         let one_member = Ids(vec![(1, false)]);
         let two_members = Ids(vec![(1, false), (0x2f, true)]);
         assert!(compare_members(&state_of("3.5", &one_member.0), &one_member).is_ok());

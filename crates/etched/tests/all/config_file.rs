@@ -71,7 +71,7 @@ fn json_null_values_and_empty_files_are_accepted() {
 }
 
 #[test]
-fn empty_strings_keep_list_and_choice_defaults() {
+fn empty_string_keeps_the_default_of_a_list_or_enum_setting() {
     let settings = try_settings(
         "listen-client-urls: ''\ncors: ''\nhost-whitelist: ''\ninitial-cluster-state: ''\n",
     )

@@ -23,7 +23,7 @@ fn with_file(text: &str) -> Option<Settings> {
 }
 
 #[test]
-fn deprecated_flag_variable_or_key_acts_like_its_replacement() {
+fn deprecated_setting_acts_like_its_replacement() {
     let no_effect = "--name=default";
     for (name, value, in_file, current) in [
         ("experimental-corrupt-check-time", "2s", "2000000000", "--corrupt-check-time=2s"),
@@ -51,7 +51,7 @@ fn deprecated_flag_variable_or_key_acts_like_its_replacement() {
 }
 
 #[test]
-fn invalid_deprecated_variable_or_key_is_ignored() {
+fn invalid_deprecated_setting_in_the_environment_or_config_file_is_ignored() {
     for (name, value, other) in [
         ("debug", "often", "name=default"),
         ("experimental-corrupt-check-time", "soon", "name=default"),
@@ -100,7 +100,7 @@ fn current_setting_overrides_the_deprecated_one() {
 }
 
 #[test]
-fn v2_flags_are_rejected_but_a_restart_ignores_discovery_and_proxy_variables() {
+fn v2_settings_are_rejected_unless_they_would_have_no_effect() {
     let directory = tempfile::tempdir().unwrap();
     let dir = format!("--data-dir={}", directory.path().display());
     let snap = directory.path().join("member/snap");

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn part_keeps_lowest_keys_and_records_next_start_key() {
+    fn full_part_keeps_the_lowest_keys_and_records_where_it_ends() {
         let mut part = Part::default();
         for (revision, key) in (1..).zip([50, 10, 40, 20, 30, 15, 60, 12, 45, 11, 13, 10]) {
             part.add(&[key], (revision, 0));

@@ -74,7 +74,7 @@ fn new_token_enables_bootstrap_and_recreates_missing_root_password() {
 }
 
 #[test]
-fn cluster_state_is_existing_from_init_finish_until_new_token() {
+fn finishing_init_sets_the_initial_cluster_state_to_existing() {
     let directory = tempfile::tempdir().unwrap();
     for (line, state) in [
         ("init a=192.0.2.1 b=192.0.2.2", "new"),
@@ -151,7 +151,7 @@ fn plan_format_1_is_read_and_newer_format_is_rejected() {
 }
 
 #[test]
-fn days_flag_for_one_name_does_not_affect_later_renewals() {
+fn days_flag_of_one_renewal_does_not_affect_later_renewals() {
     let directory = tempfile::tempdir().unwrap();
     for line in ["init a=192.0.2.1", "renew root --days 2", "renew"] {
         run(directory.path(), line).unwrap();

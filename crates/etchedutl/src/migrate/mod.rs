@@ -366,7 +366,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn take_over_time_estimate_scales_with_size() {
+    fn estimated_takeover_time_scales_with_size() {
         assert_eq!(estimated_conversion_time(20_480).as_millis(), 100);
         assert_eq!(estimated_conversion_time(10_000_000_000).as_secs(), 100);
     }

@@ -136,7 +136,7 @@ fn reattaching_key_moves_it_to_new_lease() {
 }
 
 #[test]
-fn keys_of_iterates_attached_keys() {
+fn attached_keys_of_a_lease_are_listed() {
     let mut lessor = with_leases(2, 60);
     for (name, id) in [("b", 1), ("a", 1), ("c", 2), ("d", 1)] {
         lessor.attach(&key(name), id).expect("the lease exists");
@@ -149,7 +149,7 @@ fn keys_of_iterates_attached_keys() {
 }
 
 #[test]
-fn keys_after_resumes_iteration_while_keys_change() {
+fn key_iteration_can_resume_while_keys_change() {
     let mut lessor = with_leases(2, 60);
     for name in ["a", "b", "c", "d", "e"] {
         lessor.attach(&key(name), 1).expect("the lease exists");
@@ -301,7 +301,7 @@ fn expired_lease_is_returned_again_only_after_retry_interval() {
 }
 
 #[test]
-fn expired_respects_limit_and_returns_earliest_first() {
+fn expired_leases_are_returned_earliest_first_up_to_the_limit() {
     let mut lessor = leader(OPTIONS);
     for (id, ttl) in [(1, 30), (2, 10), (3, 20)] {
         lessor.grant(id, ttl, START).unwrap();
@@ -311,7 +311,7 @@ fn expired_respects_limit_and_returns_earliest_first() {
 }
 
 #[test]
-fn expiry_pass_limits_key_count_even_for_overdue_leases() {
+fn keys_per_expiry_batch_are_limited_even_for_overdue_leases() {
     let mut lessor = with_leases(3, 10);
     for number in 0..24_000 {
         lessor.attach(&number.to_string().into(), 1 + number % 3).unwrap();
@@ -322,7 +322,7 @@ fn expiry_pass_limits_key_count_even_for_overdue_leases() {
 }
 
 #[test]
-fn leases_with_many_keys_expire_in_small_passes_until_one_second_overdue() {
+fn leases_with_many_keys_expire_in_small_batches_unless_overdue() {
     let mut lessor = with_leases(7, 10);
     for number in 0..3500 {
         lessor.attach(&number.to_string().into(), 1 + number % 7).unwrap();
@@ -385,7 +385,7 @@ fn promotion_resets_leases_to_full_ttl_plus_extension() {
 }
 
 #[test]
-fn promotion_spreads_expiries_below_revoke_rate() {
+fn new_leader_staggers_the_expiry_of_many_leases() {
     let mut lessor = with_leases(3000, 10);
     lessor.demote();
     lessor.promote(START, Duration::ZERO);
@@ -401,7 +401,7 @@ fn promotion_spreads_expiries_below_revoke_rate() {
 }
 
 #[test]
-fn promotion_does_not_spread_few_leases() {
+fn new_leader_does_not_stagger_the_expiry_of_a_few_leases() {
     let mut lessor = with_leases(999, 10);
     lessor.promote(START, Duration::ZERO);
     assert_eq!(lessor.expired(START + secs(10), usize::MAX).len(), 999);
@@ -481,7 +481,7 @@ fn persisted_checkpoint_survives_restart() {
 }
 
 #[test]
-fn renew_requests_clearing_of_checkpoint() {
+fn renewal_asks_for_the_checkpoint_to_be_cleared() {
     let mut lessor = leader(WITH_CHECKPOINTS);
     lessor.grant(1, 600, START).unwrap();
     lessor.checkpoint(1, 100, true, START);
@@ -499,7 +499,7 @@ fn renew_requests_clearing_of_checkpoint() {
 }
 
 #[test]
-fn earlier_clear_does_not_mask_in_flight_checkpoint() {
+fn clearing_an_old_checkpoint_does_not_hide_one_in_flight() {
     let mut lessor = leader(WITH_CHECKPOINTS);
     lessor.grant(1, 1000, START).unwrap();
     let due = START + CHECKPOINT_INTERVAL;
@@ -557,7 +557,7 @@ fn long_leases_are_checkpointed_every_five_minutes() {
 }
 
 #[test]
-fn skipped_checkpoint_needs_no_clear_and_is_retried_after_interval() {
+fn skipped_checkpoint_is_retried_after_the_interval() {
     let mut lessor = leader(WITH_CHECKPOINTS);
     lessor.grant(1, 1000, START).unwrap();
     let due = START + CHECKPOINT_INTERVAL;
@@ -633,7 +633,7 @@ fn expired_lease_cannot_be_renewed_after_expiry_delay_grows() {
 }
 
 #[test]
-fn due_checkpoints_respects_batch_limit() {
+fn due_checkpoints_are_returned_in_limited_batches() {
     let mut lessor = leader(WITH_CHECKPOINTS);
     for id in 1..=3 {
         lessor.grant(id, 1000, START).unwrap();

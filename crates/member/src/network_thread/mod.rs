@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_from_tasks_ready_together_form_one_batch() {
+    fn events_sent_at_the_same_time_form_one_batch() {
         let runtime =
             tokio::runtime::Builder::new_current_thread().build().expect("the runtime builds");
         let local = LocalSet::new();

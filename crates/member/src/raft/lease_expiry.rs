@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn lease_checkpoint_survives_restart_without_the_gate_until_a_renewal() {
+    fn lease_checkpoint_survives_a_restart_until_the_lease_is_renewed() {
         let disk = SimDisk::new();
         let member = || testing::start_as(&disk, testing::config()).expect("the member starts");
         testing::with_member(member(), async |state, _| {

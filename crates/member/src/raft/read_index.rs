@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn response_to_the_original_or_the_retried_round_confirms_reads() {
+    fn reads_are_confirmed_by_a_response_to_either_attempt() {
         for confirmed_id in [1, 2] {
             let mut reads = PendingReads::new(RETRY);
             let now = Instant::now();

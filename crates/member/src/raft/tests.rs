@@ -334,7 +334,7 @@ fn concurrent_conf_changes_from_a_peer_are_all_applied() {
 
 /// A leader closes its streams to a removed member, so the message with the commit index can be lost.
 #[tokio::test]
-async fn own_removal_request_succeeds_when_a_voter_rejects_the_member_as_removed() {
+async fn removal_of_the_local_member_succeeds_once_a_peer_reports_it_as_removed() {
     let mut raft_thread = member();
     let now = clock::now();
     let state = Arc::clone(&raft_thread.member);

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn lease_mismatch_counts_only_after_a_match_but_key_mismatch_always_counts() {
+    fn lease_hash_mismatch_is_ignored_until_the_leases_have_matched_once() {
         let leases = &mut StrayLeases::default();
         assert!(differs(leases, peer_hash(5, 2, 2)) && leases.reported.is_empty());
         assert!(!differs(leases, peer_hash(5, 1, 2)) && leases.reported.contains_key(&2));

@@ -303,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disk_space_backoff_doubles_up_to_a_limit_and_resets_when_quiet() {
+    fn disk_space_backoff_doubles_up_to_a_limit_and_resets_after_a_quiet_period() {
         let mut last = Duration::ZERO;
         let pauses = [0, 0, 1, 0, 0, 0, 15, 16, 0].map(|seconds| {
             last = next_space_backoff(last, Duration::from_secs(seconds));

@@ -63,7 +63,7 @@ fn only_errors_that_prove_damage_cause_a_repair() {
 }
 
 #[test]
-fn quarantined_files_are_kept_while_two_stores_fit() {
+fn quarantined_files_are_deleted_when_free_space_is_less_than_two_stores() {
     let member = Stopped::empty(&[]);
     let files = &member.files;
     let directory = member.files.paths.store.parent().unwrap();

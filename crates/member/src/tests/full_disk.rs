@@ -112,7 +112,7 @@ fn full_member_leaves_only_after_peers_see_its_alarm_disarmed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn full_member_restarts_on_free_space_or_quorum_need_or_after_five_minutes() {
+async fn member_with_a_full_disk_restarts_as_soon_as_waiting_no_longer_helps() {
     let usable_bytes = 40 << 20;
     let small = |free_bytes| ClusterView { free_bytes, ..low_space_view(3) };
     for (third, gained_mib, seconds) in [

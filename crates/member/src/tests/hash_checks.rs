@@ -79,7 +79,7 @@ impl Running {
 }
 
 #[test]
-fn diverged_store_is_repaired_only_after_a_match_with_the_same_peer_process() {
+fn diverged_store_is_repaired_only_if_it_matched_since_the_peers_started() {
     // `nonces` holds the nonce that the peers report first for a matching entry, and then for a differing entry.
     for (stores_were_compared, nonces, expected) in [
         (true, [1, 1], "repair"),
@@ -136,7 +136,7 @@ fn store_that_differs_at_startup_is_not_repaired() {
 }
 
 #[test]
-fn only_a_persistent_mismatch_without_a_quorum_raises_the_alarm() {
+fn hash_mismatch_raises_the_alarm_only_if_no_quorum_agrees() {
     with_member(&[], async |member| {
         member.compare();
         sleep_ms(1000).await;
@@ -165,7 +165,7 @@ fn idle_member_requests_hashes_only_to_detect_peer_upgrades() {
 }
 
 #[test]
-fn only_a_published_member_records_peer_applied_indexes() {
+fn peer_applied_indexes_are_recorded_only_after_the_member_is_published() {
     with_member(&[], async |member| {
         let repair = &member.state.repair;
         let lifecycle = &member.state.lifecycle;

@@ -36,7 +36,7 @@ fn restored(id: u64) -> ClusterView {
 }
 
 #[test]
-fn peers_file_is_saved_on_membership_change_unless_always_single_member() {
+fn peers_file_follows_the_membership_once_there_is_a_second_member() {
     with_member(&[], async |member| {
         member.state.cluster.write().members.retain(|id, _| *id == 1);
         member.monitor().await;
@@ -54,7 +54,7 @@ fn peers_file_is_saved_on_membership_change_unless_always_single_member() {
 }
 
 #[test]
-fn foreign_history_stops_only_an_unpublished_or_leaderless_member() {
+fn peer_with_another_history_stops_only_an_unpublished_or_leaderless_member() {
     let unpublish: fn(&Running) = |member| member.state.lifecycle.unpublish();
     for (gates, prepare, stops) in [
         (&[][..], unpublish, true),
@@ -73,7 +73,7 @@ fn foreign_history_stops_only_an_unpublished_or_leaderless_member() {
 }
 
 #[test]
-fn restored_member_keeps_running_if_its_first_entry_arrives_during_a_survey() {
+fn restored_member_keeps_running_if_its_first_entry_arrives_while_it_polls_peers() {
     with_member(&[], async |member| {
         member.lose_leader();
         member.others.run(member.view(2));

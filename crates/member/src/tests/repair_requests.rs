@@ -125,7 +125,7 @@ fn store_is_sent_only_to_a_verified_damaged_peer() {
 }
 
 #[test]
-fn store_request_without_a_ticket_needs_an_older_peer_its_address_and_a_quorum() {
+fn store_request_without_a_ticket_is_accepted_only_from_a_verified_older_peer() {
     with_member(&[], async |member| {
         let request = StoreRequest { ticket: None, ..store_request(member, 2) };
         assert_eq!(member.post(STORE, &request).await.err(), Some(other_process(2)));
@@ -258,7 +258,7 @@ fn unauthenticated_promotion_needs_confirmation_from_the_learner() {
 }
 
 #[test]
-fn promoting_a_voter_succeeds_only_if_it_promoted_itself() {
+fn promotion_of_a_member_that_already_promoted_itself_succeeds() {
     for (gates, promotes_itself, expected) in [
         (&[AutoJoin][..], true, Ok(3)),
         (&[AutoJoin], false, Err(Error::MemberNotLearner)),

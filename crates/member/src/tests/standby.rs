@@ -89,7 +89,7 @@ async fn store_repair_keeps_the_vote_and_possibly_committed_entries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn store_that_does_not_match_the_wal_is_rejected_three_times() {
+async fn received_store_that_does_not_match_the_wal_is_rejected() {
     for (index, term) in [(3, 2), (8, 3)] {
         let member = Stopped::with_data(&[]).with_peers(HEALTHY);
         member.offer_store(2, index, term);
@@ -143,7 +143,7 @@ async fn store_is_requested_only_from_peers_with_the_same_log() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn repair_records_that_the_wal_lacks_applied_entries() {
+async fn repair_records_the_loss_of_applied_entries_from_the_wal() {
     let mut member = Stopped::with_data(&[]);
     for (applied, loss) in [(10, None), (12, Some(12)), (11, Some(12))] {
         member = member.with_peers(|view| view.applied = [(1, applied)].into());
@@ -372,7 +372,7 @@ async fn data_fault_marker_survives_power_loss_until_force_new_cluster() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn damaged_store_is_retried_without_peers_unless_it_caused_a_panic() {
+async fn start_with_a_damaged_store_is_retried_unless_the_damage_caused_a_panic() {
     let mut member = Stopped::with_data(&[]);
     member.stop_after = Duration::from_secs(12);
     let RepairFiles { disk, paths } = &member.files;
@@ -446,7 +446,7 @@ fn standby_requires_its_feature_gate_and_peers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_wal_starting_at_a_snapshot_without_a_leader_counts_as_restored() {
+async fn member_counts_as_restored_only_if_its_wal_starts_at_a_snapshot_in_term_1() {
     for (index, term, origin, expected) in [
         (3, 1, 7, (Some(1), Some(7))),
         (3, 1, 1, (None, None)),
@@ -493,7 +493,7 @@ async fn member_listens_before_requesting_an_id_or_a_store() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unknown_peers_are_ignored_beyond_64_known_peers() {
+async fn unknown_peers_are_not_polled_once_the_peer_limit_is_reached() {
     for others in [63, 64] {
         let mut member = Stopped::empty(&[AutoJoin]);
         let initial = |id| InitialMember { name: format!("m{id}"), peer_urls: urls(id) };
@@ -506,7 +506,7 @@ async fn unknown_peers_are_ignored_beyond_64_known_peers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_is_logged_every_ten_seconds_except_in_a_normal_first_start() {
+async fn wait_for_peers_is_logged_every_ten_seconds() {
     for (mut member, seconds, expected) in [
         (Stopped::empty(&[AutoJoin]), 2, 0),
         (Stopped::empty(&[AutoJoin]), 14, 2),

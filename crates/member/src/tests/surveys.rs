@@ -25,7 +25,7 @@ fn survey(view: ClusterView) -> Survey {
 }
 
 #[tokio::test(start_paused = true)]
-async fn survey_describes_every_kind_of_peer_status() {
+async fn every_kind_of_peer_status_has_a_description() {
     let others = FakePeers::default();
     let members = serde_json::to_vec(&[member(1)]).unwrap();
     others.refuse(2, STATUS, 404);
@@ -103,7 +103,7 @@ fn member_counts_as_replaced_until_its_successor_is_removed() {
 }
 
 #[test]
-fn removal_is_foreign_only_if_a_response_shows_another_cluster() {
+fn removal_is_attributed_to_another_cluster_only_if_a_peer_response_shows_one() {
     let unused = |origin, from_empty_snapshot| {
         let mut history = LogHistory::default();
         history.origin = Some(origin);
@@ -209,7 +209,7 @@ fn nonces_differ_and_the_join_secret_is_redacted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn survey_accepts_a_status_only_from_the_owner_of_the_url() {
+async fn peer_status_is_accepted_only_from_the_member_at_that_url() {
     let waits_at = |id| Status::Standby(Standby { peer_urls: urls(id), ..Standby::default() });
     let elsewhere = ClusterView { members: vec![member(7)], ..view(7) };
     for (case, status, is_accepted) in [

@@ -96,7 +96,7 @@ fn inner_node_splits_on_child_count_or_separator_bytes() {
 }
 
 #[test]
-fn sweep_leaves_no_oversized_node_or_redundant_level() {
+fn compacted_tree_has_no_oversized_node_or_redundant_level() {
     for (kept, bytes) in [(0, 1), (1, 1), (2, 1), (3, 1), (30, 1), (90, 1), (30, 20_000)] {
         let mut tree = build_tree(180, bytes);
         for nth in (0..180).filter(|nth| kept == 0 || nth % (180 / kept) != 0) {
@@ -141,7 +141,7 @@ fn root_counts_keys_with_prunable_history() {
 }
 
 #[test]
-fn sweep_step_drops_at_most_one_chunk_of_long_key_history() {
+fn long_key_history_is_compacted_one_chunk_at_a_time() {
     let mut written = Tree::default();
     let mut builder = Builder::default();
     for nth in 0..100 {

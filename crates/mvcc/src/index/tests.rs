@@ -217,7 +217,7 @@ proptest! {
 }
 
 #[test]
-fn tree_shrinks_when_its_keys_are_deleted_and_swept() {
+fn tree_shrinks_when_its_keys_are_deleted_and_compacted() {
     let mut tree = Tree::default();
     let name = |nth: i64| format!("{nth:06}").into_bytes();
     for nth in 0..1000 {

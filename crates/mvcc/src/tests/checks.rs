@@ -100,7 +100,7 @@ fn open_ended_delete_is_exempt_from_duplicate_key_check() {
 }
 
 #[test]
-fn put_ignoring_value_or_lease_after_delete_of_key_is_rejected() {
+fn put_cannot_keep_the_value_or_lease_of_a_key_deleted_in_the_same_txn() {
     const CRASHES: Result<(), Error> = Err(Error::KeyNotFound);
     for keep_value in [true, false] {
         let keep = |key| keep(key, keep_value);
@@ -117,7 +117,7 @@ fn put_ignoring_value_or_lease_after_delete_of_key_is_rejected() {
 }
 
 #[test]
-fn max_txn_ops_counts_longest_list_and_nested_txns_get_remainder() {
+fn nested_txns_share_the_operation_limit_with_their_parent() {
     let check = |txn: &TxnRequest, max| check::txn(txn, max);
     let puts = [put("a"), put("b"), put("c")];
     assert_eq!(check(&txn(&puts, &[]), 3), Ok(()));

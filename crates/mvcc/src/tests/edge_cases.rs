@@ -150,7 +150,7 @@ fn txn_if_small_serves_only_small_transactions() {
 }
 
 #[test]
-fn parallel_range_compare_fails_on_any_single_key() {
+fn compare_over_a_large_range_fails_if_any_key_fails_it() {
     let mut rig = Rig::new();
     let keys = 1000..2000;
     keys.clone().for_each(|key| rig.put(key.to_string(), key.to_string()));

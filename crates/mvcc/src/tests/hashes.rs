@@ -107,7 +107,7 @@ fn canceled_hash_is_neither_returned_nor_cached() {
 }
 
 #[test]
-fn compaction_hash_reads_only_near_changed_records() {
+fn compaction_hash_does_not_rescan_the_whole_store() {
     let mut rig = Rig::new();
     for key in 0..1000 {
         rig.put(format!("key {key}"), "first");

@@ -7,7 +7,7 @@ use super::fake::Rig;
 use super::specs::{everything, put, range, txn};
 
 #[test]
-fn keys_only_reads_only_leased_records_and_counts_their_full_size() {
+fn keys_only_range_reads_storage_only_for_leased_keys() {
     let mut rig = Rig::new();
     rig.leases.granted.insert(-7);
     rig.put("a", vec![0; 1000]);

@@ -44,7 +44,7 @@ fn large(reader: &Reader, request: &RangeRequest) -> LargeRange {
 }
 
 #[test]
-fn range_if_small_serves_only_single_key_count_or_current_page() {
+fn only_single_keys_counts_and_short_current_ranges_are_small_reads() {
     // In tests, `PAGE_MAX` is three keys.
     let reader = with_keys(10).store.reader();
     let three = RangeRequest { key: "000".into(), range_end: "003".into(), ..everything() };
@@ -63,7 +63,7 @@ fn range_if_small_serves_only_single_key_count_or_current_page() {
 }
 
 #[test]
-fn range_if_small_declines_oversized_response() {
+fn range_with_an_oversized_response_is_not_a_small_read() {
     let reader = with_keys(2).store.reader();
     let bytes = bytes_of(&reader, &everything());
     let is_served = |bytes_max| reader.range_if_small(&everything(), bytes_max).unwrap().is_some();
@@ -74,7 +74,7 @@ fn range_if_small_declines_oversized_response() {
 }
 
 #[test]
-fn window_fills_byte_limit_with_at_least_one_record() {
+fn large_range_is_read_in_windows_of_limited_size() {
     let reader = with_keys(10).store.reader();
     let one = bytes_of(&reader, &first(1));
     for (bytes_max, expected) in
@@ -174,7 +174,7 @@ fn stream_chunk_size_adapts_to_encoded_response_size() {
 }
 
 #[test]
-fn stream_chunk_ends_early_above_twice_target_size() {
+fn oversized_stream_chunk_is_cut_short() {
     let reader = with_keys(10).store.reader();
     let mut stream = reader.range_stream(&everything(), bytes_of(&reader, &first(1))).unwrap();
     // In tests, a chunk can end after every second key.
@@ -182,7 +182,7 @@ fn stream_chunk_ends_early_above_twice_target_size() {
 }
 
 #[test]
-fn hash_checks_for_cancellation_every_1024_records() {
+fn hashing_can_be_canceled_every_1024_records() {
     let mut rig = Rig::new();
     (0..2100).for_each(|_| rig.put("key", ""));
     for (calls_allowed, expected_calls) in [(9, 3), (1, 2)] {

@@ -16,7 +16,7 @@ fn write(key: &'static str) -> Request {
 
 /// etcd issue 18667. The members have pruned different records, and only one of them responds to a client.
 #[test]
-fn txn_reading_compacted_revision_writes_on_no_member() {
+fn no_member_applies_a_txn_that_reads_a_compacted_revision() {
     let read = |revision| {
         Request::RequestRange(RangeRequest { key: "a".into(), revision, ..Default::default() })
     };

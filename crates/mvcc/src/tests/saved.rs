@@ -73,7 +73,7 @@ fn key_stays_deleted_when_tombstone_is_compacted_after_index_save() {
 }
 
 #[test]
-fn saved_index_missing_stored_records_is_ignored() {
+fn saved_index_is_ignored_if_it_lacks_stored_records() {
     let mut rig = sample_store();
     drop(rig.store.compact(6).unwrap());
     assert!(!rig.sweep(100).unwrap().dropped.is_empty());

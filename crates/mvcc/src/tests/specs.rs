@@ -110,7 +110,7 @@ fn concurrent_readers_see_whole_transactions() {
 }
 
 #[test]
-fn sweep_waits_for_hash_and_readers_below_compact_revision() {
+fn compacted_records_are_deleted_only_after_hash_and_old_readers_finish() {
     let mut rig = Rig::new();
     for value in ["1", "2", "3"] {
         rig.put("k", value);
@@ -471,7 +471,7 @@ fn large_range_pins_its_revision_against_compaction() {
 }
 
 #[test]
-fn large_ranges_unblock_compaction_using_at_most_two_frozen_copies() {
+fn at_most_two_large_ranges_get_an_index_copy_to_unblock_compaction() {
     let mut rig = Rig::new();
     let mut paused = Vec::new();
     rig.put("stored", "old");

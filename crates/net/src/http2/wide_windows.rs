@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn wide_windows_need_high_latency_large_requests_and_a_permit() {
+    async fn windows_widen_only_for_large_requests_on_a_high_latency_connection() {
         assert_eq!(change(&mut after_request(None, ROUND_TRIP_MIN / 2, 2000).await), None);
         assert_eq!(change(&mut after_request(None, ROUND_TRIP_MIN, 1000).await), None);
         let mut windows = after_request(None, ROUND_TRIP_MIN, 2000).await;
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn unread_bytes_get_credit_only_after_the_windows_are_narrow() {
+    async fn unread_bytes_enlarge_the_connection_window_only_after_stream_windows_narrow() {
         let mut windows = after_request(None, ROUND_TRIP_MIN, 2000).await;
         assert_eq!(change(&mut windows), Some(WIDE));
         assert!(!windows.on_unread(0, CREDIT_MAX / 2) && windows.on_unread(0, CREDIT_MAX / 2));
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn many_concurrent_streams_get_the_full_connection_window_and_stay_narrow() {
+    async fn stream_windows_stay_narrow_while_many_streams_are_open() {
         let mut windows = after_request(None, ROUND_TRIP_MIN, 2000).await;
         assert_eq!(change(&mut windows), Some(WIDE));
         assert_eq!((0..100).filter(|_| windows.on_open()).count(), 1);

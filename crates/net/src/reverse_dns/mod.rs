@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn confirmation_is_cached_per_caller_and_expires_after_its_last_connection() {
+    fn cached_confirmation_expires_only_after_the_last_connection_closes() {
         let confirmed = ConfirmationCache::default();
         let now = Instant::now();
         drop(confirmed.insert(caller(1, "a"), now));

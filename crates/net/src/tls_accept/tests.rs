@@ -112,7 +112,7 @@ async fn stalled_client_holds_no_worker_permit() {
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn request_sent_with_the_handshake_is_not_blocked_by_the_long_reply_queue() {
+async fn request_sent_with_the_handshake_does_not_wait_for_a_busy_worker_queue() {
     let (_directory, secured) = acceptor();
     secured.state.workers.lane(None, Stage::LongReply).forget_permits(usize::MAX);
     let (client, stream) = tokio::io::duplex(1 << 20);

@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn newest_revision_resets_after_a_restore_and_orders_concurrent_calls() {
+    fn serializable_read_is_rejected_if_older_than_the_newest_known_revision() {
         let ordering = RevisionOrdering::default();
         let accept = |method, serializable, revision, start| {
             let request = RangeRequest { serializable, ..Default::default() }.encode_to_vec();

@@ -529,7 +529,7 @@ mod tests {
     /// The peers thread calls `stop_as_removed` each time a peer rejects this member as removed. If a repeated call
     /// blocked, the thread could not respond to the removal request.
     #[test]
-    fn repeated_stop_as_removed_does_not_block() {
+    fn second_call_to_stop_as_removed_does_not_block() {
         let directory = tempfile::tempdir().expect("a temporary directory is created");
         let (member, client) = crate::stop_tests::with_a_slow_client(&directory);
         drop(client);

@@ -78,7 +78,7 @@ async fn revision_of(put: Call) -> i64 {
 }
 
 #[test]
-fn write_overtakes_a_busy_connection_whose_writes_stay_in_order() {
+fn write_overtakes_the_queued_writes_of_a_busy_connection() {
     with_member(async |member, busy| {
         let mut quiet = member.connect().await;
         let flood = send(member, busy, PUT, &put("flood", 10), 1000).await;

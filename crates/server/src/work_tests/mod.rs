@@ -186,7 +186,7 @@ fn load_keys(member: &mut Member) {
 }
 
 #[test]
-fn key_page_and_count_read_costs_match_the_baseline() {
+fn range_request_costs_match_the_baseline() {
     let single_key = pb::RangeRequest { key: key(50_000).into(), ..pb::RangeRequest::default() };
     let all = pb::RangeRequest { key: "key".into(), range_end: "kez".into(), ..Default::default() };
     let page = pb::RangeRequest { limit: 500, ..all.clone() };

@@ -407,7 +407,7 @@ fn clean_shutdown_removes_preallocated_wal_files() {
 }
 
 #[test]
-fn full_memory_table_admits_alarms_and_deletes_and_drops_cancelled_puts() {
+fn full_memory_table_delays_puts_but_not_alarms_or_deletes() {
     use pb::alarm_request::AlarmAction;
     let disk = SimDisk::new();
     let MemberParts { state: member, raft_thread, flusher, .. } =
@@ -462,7 +462,7 @@ fn full_memory_table_admits_alarms_and_deletes_and_drops_cancelled_puts() {
 }
 
 #[test]
-fn no_space_for_the_next_wal_segment_rejects_puts_but_allows_deletes() {
+fn puts_are_rejected_but_deletes_succeed_if_the_next_wal_segment_does_not_fit() {
     let disk = SimDisk::new();
     // Avoid writes to the database file, which would also fail on the full disk. A slow machine may still trigger a
     // timed commit, but that commit is not a checkpoint. A checkpoint would free space, and so remove the reason for

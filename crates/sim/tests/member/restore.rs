@@ -256,7 +256,7 @@ fn restore_error_for_file(file: &[u8], bump: Option<u64>) -> String {
 }
 
 #[test]
-fn start_is_rejected_after_an_interrupted_and_then_a_failed_restore() {
+fn interrupted_restore_still_blocks_the_start_after_a_failed_retry() {
     let disk = SimDisk::new();
     disk.create_dir(&Path::new("/data").join(Restore::UNFINISHED)).expect("the disk has no fault");
     let damaged = database(&[(etcd::KEY, &revision(5, 0), b"\xff")]);

@@ -217,7 +217,7 @@ fn takeover_replays_wal_entries_missing_from_the_database() {
 }
 
 #[test]
-fn only_the_takeover_start_builds_the_index_without_reading_the_store() {
+fn takeover_builds_the_index_during_the_conversion() {
     let disk = EtcdDataDir::new().to_disk();
     let open = |path: &Path, options| disk.open_store(path, options);
     for is_first in [true, false] {

@@ -236,7 +236,7 @@ fn rapid_leader_kills_are_transparent_to_clients() {
 }
 
 #[test]
-fn leader_with_an_overdue_quorum_does_not_expire_leases() {
+fn leader_without_contact_to_a_quorum_does_not_expire_leases() {
     run(3, ROUND_TRIP_150_MS, 1, |cluster, _| {
         let limit = cluster.world.config.request_timeout();
         let lease_grant = Some(pb::LeaseGrantRequest { id: 7, ttl: 3 });

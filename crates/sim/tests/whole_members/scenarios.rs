@@ -46,7 +46,7 @@ fn sole_voter_sends_nothing_to_its_learner_before_persisting_its_term() {
 }
 
 #[test]
-fn force_new_cluster_recovers_from_quorum_loss_after_removing_the_leader_of_two() {
+fn force_new_cluster_recovers_a_two_member_cluster_that_removed_its_leader() {
     let test = |cluster: &mut Cluster<'_>, _: &mut Rng| {
         cluster.write();
         let node_id = cluster.leader().unwrap().member.state.member_id;
@@ -73,7 +73,7 @@ fn force_new_cluster_recovers_from_quorum_loss_after_removing_the_leader_of_two(
 }
 
 #[test]
-fn leader_of_two_recovers_from_a_crash_after_committing_follower_removal() {
+fn two_member_cluster_survives_a_leader_crash_during_follower_removal() {
     run(2, ROUND_TRIP_150_MS, 1, |cluster, _| {
         let leader = cluster.leader().unwrap().member.state.member_id;
         let host_index = leader as usize - 1;
@@ -99,7 +99,7 @@ fn leader_of_two_recovers_from_a_crash_after_committing_follower_removal() {
 }
 
 #[test]
-fn snapshot_ahead_of_its_message_applies_no_entry_twice() {
+fn no_entry_is_applied_twice_if_a_snapshot_is_newer_than_its_message() {
     let test = |cluster: &mut Cluster<'_>, _: &mut Rng| {
         let follower = cluster.leader().unwrap().member.state.member_id as usize % 3;
         cluster.hosts[follower].crash(KILL, &cluster.world);
@@ -139,7 +139,7 @@ fn store_repair_keeps_an_acknowledged_entry_that_the_donor_lacks() {
 }
 
 #[test]
-fn watch_resumes_after_auth_enable_closes_its_stream_with_queued_events() {
+fn watch_resumes_after_enabling_auth_closes_its_stream() {
     run(1, LOOPBACK, 1, |cluster, rng| {
         for kind in [Kind::Watch; 20] {
             cluster.act(&Action { step: 0, kind, seed: rng.next_u64() });
@@ -178,7 +178,7 @@ fn watch_from_the_compact_revision_receives_a_delete_at_that_revision() {
 }
 
 #[test]
-fn member_elected_during_an_unbatched_renewal_renews_in_batches() {
+fn renewals_are_batched_once_the_forwarding_member_becomes_leader() {
     const LEASES: i64 = 300;
     async fn renew(member: Arc<MemberState>, leases: i64) -> Result<(), String> {
         let mut renewals = Renewals::new(member);

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frequent_misses_mark_cache_cold_temporarily() {
+    fn cache_counts_as_cold_for_a_while_after_frequent_misses() {
         for (hits, is_cold) in [(0, true), (10, true), (100, false)] {
             let times = ReadTimes::new();
             let now = Instant::now();

@@ -193,14 +193,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writeback_piece_limits_runs_and_blocks() {
+    fn dirty_blocks_are_written_back_in_bounded_batches() {
         let found = pieces(&(0..130).chain((200..280).step_by(2)).collect());
         let expected = [(0..128, 1, 128), (128..261, 32, 33), (262..279, 9, 9)];
         assert_eq!(found, expected.map(|(span, runs, blocks)| Piece { span, runs, blocks }));
     }
 
     #[test]
-    fn long_pause_requires_throttled_disk_active_wal_and_no_urgency() {
+    fn writeback_pauses_longer_on_a_throttled_disk() {
         let piece = Piece { span: 0..64, runs: 32, blocks: 32 };
         let started = Instant::now();
         let now = started + THROTTLED_PIECE;

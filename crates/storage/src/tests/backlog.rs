@@ -38,7 +38,7 @@ fn backlogged_writes_are_readable_and_drain_in_order() {
 }
 
 #[test]
-fn only_disk_full_writes_are_retried() {
+fn failed_write_is_retried_only_if_the_disk_was_full() {
     for fails in [("s", StorageFull), ("w", Other)] {
         let (file, volume) = file_with_backlog();
         file.get().fails = Some(fails);

@@ -105,14 +105,14 @@ fn large(count: i64) -> (Disk, Storage) {
 }
 
 #[test]
-fn quick_defrag_step_stops_after_sixteen_slices() {
+fn quick_defrag_step_copies_a_bounded_amount() {
     let (_, storage) = large(17);
     let mut copy = storage.begin_defragment().unwrap();
     assert_eq!((copy.step_quickly().unwrap(), copy.records()), (true, 16));
 }
 
 #[test]
-fn defrag_syncs_again_after_large_catch_up_before_blocking_commits() {
+fn defrag_syncs_a_second_time_after_a_large_catch_up() {
     let [small_bytes, large_bytes] = [0, 3].map(|count| {
         let (disk, storage) = large(count);
         let copy = storage.begin_defragment().unwrap();

@@ -37,7 +37,7 @@ fn open_error_identifies_empty_bbolt_and_unknown_files() {
 }
 
 #[test]
-fn upgrade_and_previous_io_errors_are_not_damage() {
+fn redb_upgrade_required_and_previous_io_errors_do_not_count_as_damage() {
     let guard = ErrorGuard::new("db");
     assert!(matches!(guard.redb("open", redb::Error::UpgradeRequired(2)), Error::Foreign { .. }));
     assert!(matches!(guard.redb("read", redb::Error::PreviousIo), Error::Stopped { .. }));

@@ -70,7 +70,7 @@ fn read_only_overlay_write_preserves_rest_of_block() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn margin_is_released_in_steps_at_startup() {
+fn reserved_space_is_released_in_steps_at_startup() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let mut medium = FileMedium::new(file.path());
     medium.margin = Some(file.path().into());
@@ -118,7 +118,7 @@ fn open_removes_unfinished_copy_unless_locked() {
 }
 
 #[test]
-fn read_only_medium_punches_no_holes_and_reserves_no_margin() {
+fn read_only_medium_punches_no_holes_and_reserves_no_space() {
     let medium = ReadOnlyMedium::new("db".as_ref());
     let hole = 0..PAGE;
     medium.reserve(PAGE);
@@ -128,7 +128,7 @@ fn read_only_medium_punches_no_holes_and_reserves_no_margin() {
 }
 
 #[test]
-fn margin_file_keeps_zero_length_when_growing() {
+fn reserve_file_keeps_zero_length_when_space_is_reserved() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let mut medium = FileMedium::new(file.path());
     medium.margin = Some(file.path().into());
@@ -138,7 +138,7 @@ fn margin_file_keeps_zero_length_when_growing() {
 }
 
 #[test]
-fn is_only_handle_fails_without_file_lease_support() {
+fn check_for_other_open_handles_fails_without_file_lease_support() {
     let directory = tempfile::tempdir().unwrap();
     assert!(fs::File::open(directory.path()).unwrap().is_only_handle().is_err());
 }
@@ -161,7 +161,7 @@ fn server_and_reader_of_write_protected_file_exclude_each_other() {
 }
 
 #[test]
-fn killed_file_is_marked_clean_only_after_full_wal_replay() {
+fn crashed_store_is_marked_clean_only_after_full_wal_replay() {
     let directory = tempfile::tempdir().unwrap();
     let [running, killed] = ["running", "killed"].map(|name| directory.path().join(name));
     let _running = Storage::open(&running, Options::default()).unwrap();

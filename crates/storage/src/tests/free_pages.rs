@@ -33,7 +33,7 @@ fn allocation_after<T>(
 }
 
 #[test]
-fn commit_punches_holes_for_space_unless_another_process_fills_volume() {
+fn holes_are_punched_for_a_commit_unless_another_process_fills_the_volume() {
     for (holes, available, wanted, outcome) in [
         (true, 64, 2, (true, [2, 8])),
         (true, 12, 2, (true, [2, 4])),
@@ -53,7 +53,7 @@ fn commit_punches_holes_for_space_unless_another_process_fills_volume() {
 }
 
 #[test]
-fn space_is_released_for_wal_only_if_half_of_margin_remains() {
+fn wal_gets_at_most_half_of_the_reserved_space() {
     let (disk, storage) = with_free_pages(0, true);
     for (available, outcome) in
         [(14, (false, [0, 8])), (8, (false, [0, 8])), (11, (true, [0, 6])), (9, (true, [0, 4]))]
@@ -70,7 +70,7 @@ fn space_is_released_for_wal_only_if_half_of_margin_remains() {
 }
 
 #[test]
-fn full_volume_releases_free_pages_only_if_defrag_copy_then_fits() {
+fn free_pages_on_a_full_volume_are_released_only_if_defrag_then_fits() {
     for (reserved, file) in [(8, 0), (1, 2)] {
         let (disk, storage) = with_free_pages(2, true);
         disk.reserve(reserved * MIB);
@@ -80,7 +80,7 @@ fn full_volume_releases_free_pages_only_if_defrag_copy_then_fits() {
 }
 
 #[test]
-fn backlogged_write_releases_free_pages_when_margin_is_empty() {
+fn write_on_full_disk_releases_free_pages_if_the_reserve_is_empty() {
     let (disk, storage) = with_free_pages(2, true);
     disk.reserve(0);
     disk.file().get().fails = Some(("w", StorageFull));

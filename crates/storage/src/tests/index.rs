@@ -53,7 +53,7 @@ fn saved_index_tracks_removed_records_until_discarded() {
 }
 
 #[test]
-fn corrupt_index_passes_open_check_but_fails_index_check_and_prevents_holes() {
+fn corrupt_index_is_detected_by_the_index_check_and_not_at_open() {
     let (disk, storage) = saved();
     checkpoint(&storage, Commit::default());
     storage.check_index().unwrap();
@@ -73,7 +73,7 @@ fn corrupt_index_passes_open_check_but_fails_index_check_and_prevents_holes() {
 }
 
 #[test]
-fn index_writes_respect_margin_but_discard_does_not() {
+fn index_can_be_discarded_but_not_written_on_a_nearly_full_disk() {
     let (disk, storage) = saved();
     let mut writer = storage.index_writer();
     writer.begin();
@@ -96,7 +96,7 @@ fn index_state_with_inverted_block_range_is_rejected() {
 
 /// An older release would remove records without recording the removals for the index.
 #[test]
-fn index_save_or_commit_upgrades_file_format() {
+fn committing_or_saving_the_index_upgrades_the_file_format() {
     assert_format_rises(|_| ());
     assert_format_rises(|storage| {
         let mut writer = storage.index_writer();

@@ -34,7 +34,7 @@ fn searches(disk: &Disk, storage: &Storage, available: u64, wanted: u64) -> bool
 }
 
 #[test]
-fn margin_resizes_only_on_large_difference_and_with_enough_space() {
+fn reserve_is_resized_only_if_far_from_its_target_size() {
     let (disk, storage) = filled(1, 1);
     for (reserved, available, after) in [
         (15 * MIB / 2, 64 * MIB, 15 * MIB / 2),
@@ -50,7 +50,7 @@ fn margin_resizes_only_on_large_difference_and_with_enough_space() {
 }
 
 #[test]
-fn reserve_is_tried_once_if_unsupported_and_never_on_unbounded_volume() {
+fn unsupported_space_reservation_is_not_retried() {
     for (total, margin_requests) in
         [(64 * MIB, &[8 * MIB][..]), (1 << 40, &[32 * MIB]), (u64::MAX, &[])]
     {
@@ -64,7 +64,7 @@ fn reserve_is_tried_once_if_unsupported_and_never_on_unbounded_volume() {
 }
 
 #[test]
-fn margin_does_not_grow_during_defrag() {
+fn reserved_space_does_not_grow_during_defrag() {
     let (disk, storage) = filled(1, 1);
     let _copy = storage.begin_defragment().unwrap();
     disk.reserve(0);
@@ -73,7 +73,7 @@ fn margin_does_not_grow_during_defrag() {
 }
 
 #[test]
-fn external_disk_fill_is_detected_only_if_most_of_margin_was_reserved() {
+fn another_process_is_blamed_for_a_full_disk_only_if_the_reserve_was_nearly_whole() {
     let (disk, storage) = with_free_pages(0, true);
     for (reserved, after) in [(6 * MIB, 4 * MIB), (6 * MIB + 1, 6 * MIB + 1)] {
         disk.reserve(reserved);
@@ -99,7 +99,7 @@ fn free_page_search_runs_only_when_commit_lacks_space() {
 }
 
 #[test]
-fn free_page_search_runs_early_when_unknown_pages_exceed_margin() {
+fn search_for_free_pages_starts_early_if_many_pages_are_unaccounted_for() {
     let (disk, storage) = with_free_pages(2, false);
     let (rows, pages) = storage.view().rows_and_pages();
     let unused = allocated_bytes(&disk) - pages.in_use(rows);
@@ -113,7 +113,7 @@ fn free_page_search_runs_early_when_unknown_pages_exceed_margin() {
 }
 
 #[test]
-fn without_hole_punching_single_free_pages_count_only_above_half_margin() {
+fn scattered_free_pages_do_not_count_on_a_nearly_full_disk_without_hole_punching() {
     for holes in [false, true] {
         let (disk, storage) = with_free_pages(0, holes);
         let scattered = removing((100..400).filter(|main| main % 4 > 0 || *main > 340));
@@ -154,7 +154,7 @@ fn space_check_includes_buffered_bytes() {
 }
 
 #[test]
-fn free_pages_are_kept_to_cover_margin_shortfall() {
+fn free_pages_are_kept_if_too_little_space_is_reserved() {
     let (disk, storage) = with_free_pages(2, true);
     disk.reserve(3 * MIB);
     spare(&disk, &storage, 6 * MIB, 0);
@@ -172,7 +172,7 @@ fn pieces(disk: &Disk, storage: &Storage, commit: Commit) -> Vec<u64> {
 }
 
 #[test]
-fn backlogged_commit_releases_margin_in_few_steps_with_little_excess() {
+fn commit_on_full_disk_releases_little_more_reserved_space_than_it_needs() {
     let (disk, storage) = with_free_pages(0, true);
     disk.file().get().writable = Some(0);
     let pieces = pieces(&disk, &storage, adding(100..300, 4000));
@@ -184,7 +184,7 @@ fn backlogged_commit_releases_margin_in_few_steps_with_little_excess() {
 }
 
 #[test]
-fn margin_is_released_in_small_steps_when_another_process_takes_the_space() {
+fn reserve_is_released_in_small_steps_when_another_process_takes_the_space() {
     let (disk, storage) = with_free_pages(0, true);
     disk.file().get().fails = Some(("w", StorageFull));
     assert_eq!(pieces(&disk, &storage, Commit::default()), (1..=16).collect::<Vec<_>>());
@@ -192,7 +192,7 @@ fn margin_is_released_in_small_steps_when_another_process_takes_the_space() {
 
 /// Some file systems count a block for an empty file.
 #[test]
-fn backlogged_write_releases_free_pages_when_margin_has_one_block() {
+fn reserve_of_one_block_counts_as_empty_on_a_full_disk() {
     let (disk, storage) = with_free_pages(2, true);
     let before = allocated_bytes(&disk);
     disk.reserve(PAGE);
@@ -203,7 +203,7 @@ fn backlogged_write_releases_free_pages_when_margin_has_one_block() {
 }
 
 #[test]
-fn free_pages_are_released_for_wal_only_if_sufficient_and_only_as_needed() {
+fn wal_gets_free_pages_only_if_they_cover_its_shortfall() {
     // Each case gives the MiB of free pages before, whether holes are supported, and the MiB after. The margin is 2
     // MiB, and a WAL segment is 5 MiB.
     for (before, holes, after) in [(5, true, 5), (6, false, 6), (10, true, 3)] {
@@ -217,7 +217,7 @@ fn free_pages_are_released_for_wal_only_if_sufficient_and_only_as_needed() {
 }
 
 #[test]
-fn free_pages_are_released_for_defrag_only_if_needed_and_sufficient() {
+fn defrag_gets_free_pages_only_if_they_cover_its_shortfall() {
     let (disk, storage) = with_free_pages(2, true);
     let releases_pages = |available| {
         let before = allocated_bytes(&disk);

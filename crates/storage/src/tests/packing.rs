@@ -36,14 +36,14 @@ fn pages_moved((disk, storage): &(Disk, Storage), removed: impl IntoIterator<Ite
 }
 
 #[test]
-fn repack_write_limit_counts_leaves_exactly() {
+fn leaves_are_counted_exactly_when_deciding_whether_to_repack() {
     // Four rows of 1023 bytes fill a leaf to its last byte. With a byte more, only three fit.
     assert_eq!(pages_freed(&filled(40, row(1023)).1, &[4, 8, 12, 16, 19]), 1);
     assert_eq!(pages_freed(&filled(40, row(1024)).1, &[3, 6, 9, 12, 17]), 0);
 }
 
 #[test]
-fn repack_run_ends_at_more_than_four_pages_without_removals() {
+fn repacking_stops_at_a_long_stretch_without_removals() {
     let written = |last| {
         let store = with_rows(&[(341, 24), (4092, 1), (2046, 5), (last, 1), (341, 120)]);
         pages_moved(&store, (0..24).step_by(2).chain([23]).chain(31..40))
@@ -101,7 +101,7 @@ fn only_multi_page_rows_count_as_reclaimable() {
 }
 
 #[test]
-fn record_bytes_steps_up_when_fewer_rows_fit_per_page() {
+fn estimated_record_size_rises_when_fewer_rows_fit_in_a_page() {
     let share = |rows| PAGE.div_ceil(rows) + PAGE.div_ceil(rows).div_ceil(32);
     // A part holds 4070 bytes of the record, and is charged its page plus a quarter.
     let part = PAGE + PAGE / 4;

@@ -73,7 +73,7 @@ fn corrupt_page_fails_open_or_scan_and_stops_writes() {
 }
 
 #[test]
-fn write_hole_or_truncation_invalidates_only_affected_checksums() {
+fn changing_the_file_invalidates_only_the_affected_checksums() {
     let (disk, _storage) = store();
     let all = pages_of(&disk.file(), true);
     let (&large, _) = all.iter().find(|(_, sum)| sum.bytes() == 4 * BLOCK).unwrap();
@@ -113,7 +113,7 @@ fn checker_reads_written_blocks_once_and_detects_corruption() {
 }
 
 #[test]
-fn used_blocks_covers_checkpoint_and_older_readers() {
+fn blocks_of_the_checkpoint_and_of_older_readers_count_as_used() {
     let (disk, storage) = store();
     let reader = storage.view();
     let user_pages = pages_of(&disk.file(), false);
@@ -194,7 +194,7 @@ fn checksum_table_overallocates_at_most_one_eighth() {
 }
 
 #[test]
-fn used_blocks_covers_reader_pages_across_multiple_freed_page_lists() {
+fn pages_of_a_reader_count_as_used_across_several_freed_page_lists() {
     let (disk, storage) = filled(410, 2100);
     let _reader = storage.view();
     let user_pages = pages_of(&disk.file(), false);

@@ -92,7 +92,7 @@ fn visit_sorted_scans_nearby_records_and_looks_up_distant_ones() {
 
 /// Four of these records fill a leaf.
 #[test]
-fn removal_repacks_only_at_up_to_one_page_per_record() {
+fn leaves_are_repacked_only_if_the_removed_records_are_close_together() {
     for (removed, freed) in [
         (&[4, 6, 8, 10, 12, 14, 16, 19][..], 2),
         (&[4, 6, 8, 11, 36, 38, 40, 43], 2),
@@ -134,7 +134,7 @@ fn multi_page_row_survives_removal_of_neighbours() {
 }
 
 #[test]
-fn canceled_scan_all_is_not_an_error() {
+fn canceling_a_full_scan_is_not_an_error() {
     let mut part = |_, _: RawRecord<'_>| ControlFlow::Break(());
     filled(2, 1).1.view().scan_all(&mut [&mut part]).unwrap();
 }
@@ -162,7 +162,7 @@ fn scan_avoids_per_record_lookups() {
 }
 
 #[test]
-fn scan_from_reports_corrupt_record() {
+fn scan_from_a_revision_reports_a_corrupt_record() {
     let (_, storage) = filled(3, 20);
     let written = storage.writer().file.write(Durability::Buffered, |write_txn| {
         write_txn.open_table(crate::file::RECORDS)?.insert(at(1), &[0; 25][..])?;

@@ -56,7 +56,7 @@ fn count_pages_reports_used_and_reclaimable_bytes() {
 }
 
 #[test]
-fn page_recount_is_due_after_one_sixteenth_changed() {
+fn pages_are_recounted_after_a_sixteenth_of_them_has_changed() {
     let mut count = PageCount::new(PageUsage { bytes: 16 * MIB, reclaimable: 0 }, 10 * MIB);
     for (changed, overdue) in [(MIB, 0), (MIB + 1, MIB + 1)] {
         count.changed = changed;
@@ -66,7 +66,7 @@ fn page_recount_is_due_after_one_sixteenth_changed() {
 }
 
 #[test]
-fn commit_is_rejected_one_byte_short_of_margin() {
+fn commit_is_rejected_if_free_space_is_one_byte_short() {
     let (disk, storage) = filled(20, 990);
     let put = |main, margin| Commit { margin, reserved_bytes: 7, ..adding(main..main + 1, 990) };
     let record = PAGE / 4 + PAGE / 4 / 32;
@@ -101,7 +101,7 @@ fn buffered_bytes_reduce_spare_bytes() {
 }
 
 #[test]
-fn half_of_margin_is_released_unless_another_process_filled_volume() {
+fn half_of_the_reserve_is_released_unless_another_process_filled_the_volume() {
     let disk = Disk::default();
     let storage =
         disk.open_with(Options { survives_full_disk: true, ..Options::default() }).unwrap();

@@ -4,7 +4,7 @@ use super::disk::filled;
 use crate::trees;
 
 #[test]
-fn only_cold_open_prefetches_and_count_samples_sublinearly() {
+fn pages_are_prefetched_at_open_only_if_the_cache_is_cold() {
     const LEAVES: usize = 25_000;
     let (disk, storage) = filled(0, 0);
     let written = storage.writer().file.write(crate::Durability::Checkpoint, |write_txn| {

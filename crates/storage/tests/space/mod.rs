@@ -148,7 +148,7 @@ fn hole_punching_and_full_disk_lose_no_checkpointed_or_visible_rows() {
 }
 
 #[test]
-fn live_bytes_stays_within_ten_percent_as_record_sizes_change() {
+fn live_size_is_accurate_to_ten_percent_as_record_sizes_change() {
     for lengths in [[2050, 1980], [1980, 2050]] {
         let records = noise(lengths.into_iter().flat_map(|length| [length; 2000]));
         let (old, new) = records.split_at(2000);
@@ -174,7 +174,7 @@ fn live_bytes_stays_within_ten_percent_as_record_sizes_change() {
 }
 
 #[test]
-fn copy_bytes_predicts_size_after_defrag() {
+fn size_after_defrag_is_predicted() {
     // The first case has pages that defragmentation cannot pack more densely. The second has pages that individual
     // removals have left half empty.
     for (length, removals) in [(2200, 0), (1900, 40)] {

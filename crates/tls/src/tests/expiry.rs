@@ -57,7 +57,7 @@ fn expired_ca_is_reported_until_it_is_extended() {
 }
 
 #[test]
-fn expiring_clients_are_listed_until_renewed_with_bounded_sanitized_names() {
+fn expiring_client_certificates_are_listed_until_renewed() {
     let directory = CertificateDirectory::new();
     let server = directory.server();
     let reported_name = |name: &str, from, to| {

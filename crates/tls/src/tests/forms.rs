@@ -22,7 +22,7 @@ fn with_critical(id: u64, content: &[u8], mut params: CertificateParams) -> Cert
 }
 
 #[test]
-fn critical_policies_are_accepted_if_signature_and_constraints_are_valid() {
+fn critical_certificate_policies_are_accepted_in_a_valid_chain() {
     let policies = |params| with_critical(32, &[0x30, 7, 0x30, 5, 6, 3, 42, 3, 4], params);
     let directory = CertificateDirectory::new();
     let ca = root(policies(authority("ca")));

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn falling_or_wrapping_counter_adds_only_its_increase() {
+    fn only_counter_increases_are_counted_even_across_a_wraparound() {
         let mut counted = u32::MAX - 3;
         let counts = [u32::MAX, 1, 0, 1, 3];
         assert_eq!(counts.map(|count| advance(&mut counted, count)), [3, 2, 0, 0, 2]);

@@ -28,7 +28,7 @@ async fn request_is_routed_to_the_address_of_the_open_stream() {
 }
 
 #[tokio::test]
-async fn unidentified_response_without_a_stream_is_rejected_if_proof_is_required() {
+async fn response_from_an_unidentified_peer_is_rejected_if_proof_is_required() {
     let one = Member::start(1).await;
     let neighbour = Member::start(9).await;
     ask(&one, &neighbour.url(), Recipient { needs_proof: false, ..recipient(2) }).await.unwrap();

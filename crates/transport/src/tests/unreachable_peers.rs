@@ -57,7 +57,7 @@ async fn peer_that_closes_its_streams_and_port_is_reported_down() {
 }
 
 #[tokio::test]
-async fn peer_with_an_invalid_url_is_served_and_dialed_after_an_update() {
+async fn peer_with_an_invalid_url_is_dialed_once_the_url_is_corrected() {
     let mut one = Member::start(1).await;
     let mut two = Member::start(2).await;
     one.transport.add_peer(2, &["http://127.0.0.1:238000"]);

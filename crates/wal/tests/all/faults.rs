@@ -160,7 +160,7 @@ fn kind_of<T>(result: Result<T, Error>) -> ErrorKind {
 }
 
 #[test]
-fn disk_full_is_reported_at_three_quarters_of_last_segment() {
+fn full_disk_is_reported_once_the_last_segment_is_three_quarters_used() {
     let log_dir = LogDirectory::new();
     log_dir.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
     let mut wal = log_dir.create().unwrap();
@@ -192,7 +192,7 @@ fn disk_full_is_reported_immediately_if_largest_write_may_not_fit() {
 }
 
 #[test]
-fn reservation_is_retried_after_a_32nd_of_a_segment_or_a_removal() {
+fn failed_reservation_is_retried_after_more_writes_or_a_removal() {
     let full_log = || {
         let log_dir = LogDirectory::new();
         log_dir.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
@@ -215,7 +215,7 @@ fn reservation_is_retried_after_a_32nd_of_a_segment_or_a_removal() {
 }
 
 #[test]
-fn other_reservation_errors_fail_immediately_and_poison_log_at_segment_end() {
+fn reservation_error_other_than_disk_full_is_reported_immediately() {
     let log_dir = LogDirectory::new();
     log_dir.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::PermissionDenied);
     let mut wal = log_dir.create().unwrap();
@@ -271,7 +271,7 @@ fn segment_reservation_does_not_block_writes() {
 }
 
 #[test]
-fn segment_removal_does_not_block_writes_or_drop_later_release() {
+fn slow_segment_removal_does_not_block_writes() {
     let log_dir = LogDirectory::with_threads();
     let mut wal = log_dir.create().unwrap();
     let gate = log_dir.disk.delay(Operation::Remove);

@@ -159,7 +159,7 @@ fn read_does_not_modify_log_or_repair_torn_tail() {
 }
 
 #[test]
-fn open_returns_only_newest_applied_entries_with_full_data() {
+fn open_limits_how_many_applied_entries_it_returns() {
     let (_temp, dir, mut wal) = new_log();
     three_segments(&mut wal);
     // Some entries up to the applied index overwrite earlier ones.
@@ -227,7 +227,7 @@ fn received_snapshot_invalidates_earlier_snapshots() {
 }
 
 #[test]
-fn entries_overwritten_from_below_snapshot_are_not_read() {
+fn entries_overwritten_before_a_snapshot_do_not_reappear_after_it() {
     let (_temp, dir, mut wal) = new_log();
     let old: Vec<_> = (1..=9).map(|index| entry(index, 5)).collect();
     wal.save(Some(&state(3)), &old, false).unwrap();
@@ -279,7 +279,7 @@ fn locked_log_is_rejected_or_awaited_per_option() {
 }
 
 #[test]
-fn create_restarts_interrupted_creation_but_rejects_running_one() {
+fn unfinished_log_is_recreated_unless_it_is_still_locked() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("wal");
     let building = temp.path().join("wal.tmp");

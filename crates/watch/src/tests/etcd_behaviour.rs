@@ -370,7 +370,7 @@ fn fragments_respect_size_limit_and_all_but_last_are_flagged() {
 }
 
 #[test]
-fn progress_tick_notifies_subscribers_and_skips_one_tick_after_event() {
+fn periodic_progress_notification_is_skipped_once_after_an_event() {
     let server = Server::new();
     let stream = server.open();
     let with_progress = WatchCreateRequest { progress_notify: true, ..watch_key("a") };
@@ -448,7 +448,7 @@ fn progress_request_is_unanswered_while_compacted_watcher_remains() {
 }
 
 #[test]
-fn deferred_compacted_watcher_is_silent_until_reported_and_blocks_no_others() {
+fn compacted_watcher_gets_nothing_while_its_cancellation_is_deferred() {
     let server = Server::new();
     server.put("a", "2");
     server.compact(server.put("a", "3"));

@@ -36,7 +36,7 @@ fn catch_up_round_reads_little_more_than_it_sends() {
 }
 
 #[test]
-fn reserve_lets_stream_queue_128_responses_like_etcd() {
+fn stream_with_spare_memory_queues_128_responses_like_etcd() {
     let server = Server::new();
     server.hub.set_reserve(1 << 20);
     let stream = watching(&server, &watch_key("k"));
@@ -98,7 +98,7 @@ fn catch_up_reads_ahead_so_compaction_cancels_no_watcher() {
 }
 
 #[test]
-fn round_is_urgent_only_for_single_previously_synced_watcher() {
+fn catch_up_is_urgent_only_for_a_lone_watcher_that_fell_behind() {
     for (start, watchers, is_urgent) in [(0, 1, true), (0, 2, false), (2, 1, false)] {
         let mut server = Server::new();
         server.hub.set_reserve(1 << 20);

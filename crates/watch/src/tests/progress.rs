@@ -19,7 +19,7 @@ fn open_with_watchers(server: &Server, requests: &[WatchCreateRequest]) -> Strea
 }
 
 #[test]
-fn requests_during_catch_up_share_one_response_once_all_are_synced() {
+fn progress_requests_during_catch_up_share_one_response() {
     let mut server = Server::new();
     for key in ["a", "b", "a"] {
         server.put(key, "v");
@@ -133,7 +133,7 @@ fn pending_request_is_dropped_after_permission_denial() {
 }
 
 #[test]
-fn only_small_stream_with_progress_notify_accepts_notifications() {
+fn only_streams_with_few_watchers_accept_progress_notifications() {
     let server = Server::new();
     let stream = open_with_watchers(&server, &[watch_key("a")]);
     assert!(!stream.accepts_notifications(2));
@@ -143,7 +143,7 @@ fn only_small_stream_with_progress_notify_accepts_notifications() {
 }
 
 #[test]
-fn poll_revision_wakes_once_and_not_after_stream_is_dropped() {
+fn stream_waiting_for_a_new_revision_is_woken_once() {
     let server = Server::new();
     let wakes_of_a_write = || {
         let records = server.past.commit(&[Op::Put("other".into(), "v".into())]);

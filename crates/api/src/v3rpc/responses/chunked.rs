@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_client_keeps_its_memory_permit_only_while_uncontended() {
+    fn slow_client_loses_its_memory_permit_only_if_another_client_waits() {
         run(async {
             let pool = MemoryPool::new(1);
             let (chunks, receiver) = mpsc::channel(1);

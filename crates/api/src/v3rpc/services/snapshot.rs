@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
-    async fn trickling_client_is_disconnected_after_the_stall_budget() {
+    async fn client_that_reads_too_slowly_is_disconnected() {
         let local = LocalSet::new();
         let rare_reads = local.run_until(download(|_| IDLE_TIMEOUT - Duration::from_secs(1)));
         let (count, elapsed) = rare_reads.await;

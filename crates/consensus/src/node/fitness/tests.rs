@@ -133,7 +133,7 @@ fn healthy_members_send_no_probes() {
 }
 
 #[test]
-fn leader_stays_unless_another_member_is_far_less_starved() {
+fn slow_leader_stays_unless_another_member_is_much_faster() {
     assert_no_transfer(Scenario { period: |_, _| 400, ..HEALTHY });
     assert_no_transfer(Scenario { period: |id, _| if id == 0 { 200 } else { 120 }, ..HEALTHY });
     assert_no_transfer(Scenario { period: |id, _| if id == 0 { 900 } else { 140 }, ..HEALTHY });
@@ -167,7 +167,7 @@ fn leader_stays_if_its_links_are_not_the_cause_of_a_stall() {
 }
 
 #[test]
-fn leader_stays_if_its_links_are_congested_or_other_links_are_also_bad() {
+fn leader_stays_if_a_transfer_would_not_improve_connectivity() {
     assert_no_transfer(Scenario { round_trip: ms(900), ..WRONG_MTU });
     for scenario in [STARVING, WRONG_MTU] {
         assert_no_transfer(Scenario { link: |_, _| None, ..scenario });

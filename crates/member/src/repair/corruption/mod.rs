@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn wait_for_a_missing_compaction_hash_times_out_per_revision() {
+    fn each_missing_compaction_hash_has_its_own_timeout() {
         let mut progress = CompactionProgress::default();
         let start = Instant::now();
         let soon = start + COMPACTION_HASH_TIMEOUT / 2;

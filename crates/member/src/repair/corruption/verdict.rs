@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_contradict_only_at_equal_revision_and_compact_revision() {
+    fn hashes_are_comparable_only_at_the_same_revision_and_compact_revision() {
         assert!(contradict(&hash(1), &hash(2)));
         assert!(!contradict(&hash(1), &hash(1)));
         assert!(

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peer_is_forked_from_the_first_differing_entry_until_it_reconnects() {
+    fn peer_with_a_differing_entry_counts_as_forked_until_it_reconnects() {
         let forks = Forks::default();
         let mut own = LogHistory::default();
         own.record(4, 2, None);

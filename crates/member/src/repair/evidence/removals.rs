@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn last_removal_of_a_url_decides_whether_it_may_rejoin() {
+    fn removed_url_may_rejoin_only_if_its_latest_removal_allows_it() {
         let removals =
             removals_with(&[("a", None), ("a", Some(true)), ("b", Some(true)), ("b", None)]);
         let is_allowed =

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tally_needs_a_voter_quorum_and_prior_agreement_to_report_divergence() {
+    fn member_counts_as_diverged_only_if_outvoted_after_an_earlier_agreement() {
         use HashVoteOutcome::{Agreed, Diverged, Outvoted, Split, Unknown};
         for (hashes, agreed, expected) in [
             (&[(1, 7), (2, 7), (3, 8)][..], 3, Agreed),

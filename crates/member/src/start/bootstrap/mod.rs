@@ -703,7 +703,7 @@ mod tests {
     }
 
     #[test]
-    fn start_with_a_stale_commit_index_applies_all_but_the_last_conf_change() {
+    fn conf_changes_followed_by_another_are_applied_despite_a_stale_commit_index() {
         let disk = SimDisk::new();
         let dir = Path::new("/data/member/wal");
         disk.create_dir(Path::new("/data/member/snap")).expect("the disk works");

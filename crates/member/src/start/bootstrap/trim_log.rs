@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn log_is_trimmed_through_the_last_version_above_the_cluster_version() {
+    fn entries_that_set_a_newer_cluster_version_are_trimmed_from_the_log() {
         assert_eq!(trim(&["", "3.6.0", "", "3.7.0", ""], 5), ((0, 0), vec![1, 2, 3, 4, 5]));
         assert_eq!(trim(&["", "3.8.0", "", "3.7.0", ""], 5), ((2, 2), vec![3, 4, 5]));
         assert_eq!(trim(&["3.7.0", "", "3.6.0", ""], 4), ((1, 2), vec![2, 3, 4]));
@@ -137,13 +137,13 @@ mod tests {
     }
 
     #[test]
-    fn log_is_trimmed_through_the_last_v2_request() {
+    fn v2_requests_are_trimmed_from_the_log() {
         assert_eq!(trim(&["", V2_REQUEST, "", V2_REQUEST, ""], 5), ((4, 2), vec![5]));
         assert_eq!(trim(&[V2_REQUEST, "3.8.0", "3.7.0", ""], 4), ((2, 2), vec![3, 4]));
     }
 
     #[test]
-    fn log_is_trimmed_through_the_addition_of_a_second_learner() {
+    fn addition_of_a_second_learner_is_trimmed_from_the_log() {
         let change = |kind, node_id, context| ConfChange { id: 0, kind, node_id, context }.encode();
         let add = |id: u64, host: &str| {
             let member = format!(r#"{{"id":{id},"peerURLs":["http://{host}"],"isLearner":true}}"#);

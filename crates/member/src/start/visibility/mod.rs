@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peers_count_as_working_with_a_leader_or_a_running_quorum() {
+    fn peers_count_as_working_if_they_have_a_leader_or_form_a_quorum() {
         let rows: [(&str, &[VoterState], usize, OtherVoters); 13] = [
             ("healthy peers", &[HasLeader, HasLeader], 3, Working),
             (
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn lone_survivor_is_visible_at_once_and_while_joining() {
+    fn lone_survivor_accepts_clients_immediately() {
         assert_eq!(
             timeline(&[&[TooFew, WithoutLeader], &[Working; 5], &[TooFew, Working]]),
             "vvvvvvvvv"
@@ -181,12 +181,12 @@ mod tests {
     }
 
     #[test]
-    fn member_hides_again_if_peers_work_and_it_still_cannot_join() {
+    fn member_refuses_clients_again_if_it_cannot_join_its_working_peers() {
         assert_eq!(timeline(&[&[TooFew], &[Working; 7]]), "vvvvvv..");
     }
 
     #[test]
-    fn brief_peer_election_or_failed_probe_keeps_the_member_hidden() {
+    fn member_keeps_refusing_clients_during_a_brief_peer_outage() {
         assert_eq!(
             timeline(&[&[WithoutLeader; 3], &[Working, TooFew, Working, WithoutLeader]]),
             "......."
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn member_becomes_visible_if_peers_stop_working() {
+    fn member_accepts_clients_once_its_peers_stop_working() {
         assert_eq!(timeline(&[&[Working], &[TooFew; 7]]), "......vv");
         assert_eq!(timeline(&[&[WithoutLeader; 7]]), ".....vv");
     }

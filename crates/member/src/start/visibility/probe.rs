@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_url_status_counts_only_from_another_voter_of_the_cluster() {
+    fn status_is_ignored_unless_it_comes_from_another_voter() {
         assert_eq!(state_from_status(7, 2, true), VoterState::HasLeader);
         assert_eq!(state_from_status(7, 2, false), VoterState::Leaderless);
         assert_eq!(
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn client_url_metrics_count_only_with_the_expected_server_id() {
+    fn metrics_with_an_unexpected_server_id_are_ignored() {
         let read = |id: &str, has_leader: u8| {
             let page = format!(
                 "etcd_server_has_leader {has_leader}\netcd_server_id{{server_id=\"{id}\"}} 1\n"
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn txn_response_counts_only_from_another_voter_of_the_cluster() {
+    fn txn_response_is_ignored_unless_it_comes_from_another_voter() {
         let member = |id| Member { id, is_learner: id == LEARNER, ..Member::default() };
         let members: Vec<_> = (1..=LEARNER).map(member).collect();
         let counts = |cluster_id, member_id| {
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_tls_error_shows_that_the_voter_is_running() {
+    fn tls_error_shows_that_a_voter_is_running_but_other_errors_do_not() {
         use io::ErrorKind::{ConnectionRefused, ConnectionReset, InvalidData, UnexpectedEof};
         assert_eq!(read_error(&Error::Io(InvalidData.into())), VoterState::Running);
         for kind in [ConnectionRefused, ConnectionReset, UnexpectedEof] {

@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_file_is_writable_again_only_with_space_and_a_disarmed_alarm() {
+    fn full_file_becomes_writable_once_it_has_space_and_the_alarm_is_disarmed() {
         let disk = DiskState::default();
         assert_eq!([(); 3].map(|()| disk.on_commit_no_space()), [Writable, Full, Exhausted]);
         disk.on_alarm_disarmed();

@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn queue_is_flushed_in_bounded_steps_with_their_own_applied_index() {
+    fn queue_is_flushed_in_steps_of_bounded_size() {
         let queue = FlushQueue::new(2);
         (1..=7).for_each(|index| put(&queue, index));
         let mut committed = queue.commit_now();
@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn change_queued_during_a_failed_removal_step_keeps_its_applied_index() {
+    fn requeued_step_does_not_lower_the_applied_index_of_a_newer_change() {
         let queue = FlushQueue::new(1);
         let (mut slice, _) = queue.next_step(Some(Instant::now()));
         slice.commit.applied = Applied { index: 3, term: 2 };

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn alarm_counts_as_own_only_after_a_local_proposal() {
+    fn alarm_belongs_to_this_member_only_if_it_proposed_the_alarm() {
         let alarm = OwnAlarm::default();
         let now = Instant::now();
         assert!(!alarm.is_own(true, now), "an operator raised the alarm");

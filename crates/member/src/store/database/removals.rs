@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn slices_are_sorted_and_the_last_carries_the_finished_compaction_row() {
+    fn compaction_is_marked_finished_with_the_last_slice_of_removals() {
         let mut removals = RecordRemovals::default();
         let finished = (Table::Meta, Bytes::from_static(FINISHED_COMPACTION), None);
         let other = (Table::Meta, Bytes::from_static(b"other"), None);
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn removals_wait_for_the_sweep_to_finish_or_a_full_batch() {
+    fn removals_wait_until_the_compaction_finishes_or_a_batch_is_full() {
         let mut removals = RecordRemovals::default();
         let mut rows = Vec::new();
         add(&mut removals, (1..BATCH_MAX as i64).map(at).collect(), &mut rows);

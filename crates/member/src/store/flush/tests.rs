@@ -91,7 +91,7 @@ fn compacted_records_are_removed_while_a_later_change_lacks_space() {
 }
 
 #[test]
-fn leaderless_member_flushes_its_whole_log_to_a_full_file_without_an_alarm() {
+fn leaderless_member_flushes_its_whole_log_even_if_space_is_low() {
     let disk = SimDisk::new();
     let mut member = start(&disk);
     put_many(&mut member, 1);

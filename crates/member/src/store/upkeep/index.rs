@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_small_index_of_a_very_large_store_is_saved_sooner() {
+    fn small_index_of_a_very_large_store_is_saved_sooner() {
         let job =
             |bytes| due_job(IndexStatus { bytes, ..changed(LARGE) }, 100 * LARGE, 1, |_| true);
         assert_eq!([LARGE / 16, LARGE / 8].map(job), [Some(Job::Save), None]);

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn mostly_live_store_keeps_history_once_nospace_can_clear() {
+    fn compaction_during_nospace_keeps_the_history_that_it_need_not_free() {
         let mut model = Model::new(QUOTA, true);
         model.garbage.push((400, 15_000));
         model.run(100, |_| {});
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn store_full_of_live_data_compacts_a_quarter_of_its_history_once() {
+    fn store_full_of_live_data_is_compacted_only_once() {
         let mut model = Model::new(85_000, false);
         assert_eq!(model.run(3600, |model| model.write(1, 1)), 1);
         assert_eq!(model.sample.compact_revision, 251);
