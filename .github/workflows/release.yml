@@ -81,13 +81,6 @@ jobs:
     needs: publish
     runs-on: ubuntu-24.04
     timeout-minutes: 20
-    permissions:
-      contents: read
-      pages: write
-      id-token: write
-    environment:
-      name: github-pages
-      url: ${{ steps.deploy.outputs.page_url }}
     steps:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/tools
@@ -99,5 +92,18 @@ jobs:
       - uses: actions/upload-pages-artifact@v4
         with:
           path: target/site/book
+
+  # A job of its own, so that no build script or downloaded tool gets these permissions.
+  pages:
+    needs: site
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      pages: write
+      id-token: write
+    environment:
+      name: github-pages
+      url: ${{ steps.deploy.outputs.page_url }}
+    steps:
       - id: deploy
         uses: actions/deploy-pages@v4
