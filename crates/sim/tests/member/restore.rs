@@ -396,7 +396,7 @@ fn corrupt_snapshot_restores_or_fails_cleanly_with_one_line() {
         let disk = SimDisk::new();
         match restore_on(&disk, &plan(None), &file) {
             Ok(()) => {
-                drop(start_and_hash(&disk, None).expect("the member starts from the restored data"))
+                start_and_hash(&disk, None).expect("the member starts from the restored data");
             }
             Err(error) => {
                 assert_eq!(

@@ -372,7 +372,7 @@ impl Client {
             trace.instances.push(stream.instance);
             self.count_call_after_snapshot(stream.instance);
             stream.send(request, true);
-            stream.only().await
+            stream.single_response().await
         };
         trace.held_until = None;
         if !self.world.has_model() {
