@@ -354,7 +354,7 @@ const OWNED: [(&str, &[&str]); 5] = [
         ],
     ),
     ("h2", &["etched-net", "etched-proxy", "etched-server", "etched-sim"]),
-    ("prometheus", &["etched-metrics"]),
+    ("prometheus", &["etched-metrics", "etched-transport"]),
 ];
 
 /// Test support crates. Any crate may use them in tests, but not as a regular dependency.
