@@ -101,8 +101,8 @@ func TestRehearsalReportsDifferencesMissingDataAndBadSettings(t *testing.T) {
 	}
 
 	for message, damage := range map[string]func(data string) error{
-		"torn.*member/snap/db":  func(data string) error { return os.Truncate(data+store, 3*4096) },
-		"torn.*write-ahead log": func(data string) error { return os.Truncate(data+log, 700) },
+		"inconsistent.*member/snap/db":  func(data string) error { return os.Truncate(data+store, 3*4096) },
+		"inconsistent.*write-ahead log": func(data string) error { return os.Truncate(data+log, 700) },
 		// The name says that the entries before the ninth were in a file that etcd has removed.
 		"has a gap": func(data string) error {
 			return os.Rename(data+log, data+"/member/wal/0000000000000001-0000000000000009.wal")
