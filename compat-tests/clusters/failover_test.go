@@ -33,11 +33,17 @@ type writers struct {
 
 func startWriters(t *testing.T, members []*Server, prefix string) *writers {
 	t.Helper()
+	return startWritersVia(t, members, prefix, func(s *Server) *clientv3.Client { return client(t, s) })
+}
+
+// startWritersVia is startWriters for members that require TLS or a login.
+func startWritersVia(t *testing.T, members []*Server, prefix string, connect func(*Server) *clientv3.Client) *writers {
+	t.Helper()
 	ctx, stop := context.WithCancel(context.Background())
 	w := &writers{stop: stop, acknowledged: make([][]string, 2*len(members))}
 	t.Cleanup(w.end)
 	for number := range w.acknowledged {
-		c := client(t, members[number/2])
+		c := connect(members[number/2])
 		w.running.Go(func() {
 			for n := 0; ctx.Err() == nil; n++ {
 				w.write(c, number, fmt.Sprintf("%s/%d/%d", prefix, number, n))
@@ -90,8 +96,13 @@ func (w *writers) end() {
 // expectOnce ends the writers. Each acknowledged write must be there, and no key was written twice.
 func (w *writers) expectOnce(t *testing.T, server *Server, prefix string) {
 	t.Helper()
+	w.expectOnceVia(t, client(t, server), prefix)
+}
+
+func (w *writers) expectOnceVia(t *testing.T, c *clientv3.Client, prefix string) {
+	t.Helper()
 	w.end()
-	stored, err := client(t, server).Get(soon(t), prefix+"/", clientv3.WithPrefix(), clientv3.WithKeysOnly())
+	stored, err := c.Get(soon(t), prefix+"/", clientv3.WithPrefix(), clientv3.WithKeysOnly())
 	require.NoError(t, err)
 	present := map[string]bool{}
 	for _, kv := range stored.Kvs {
