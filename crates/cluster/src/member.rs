@@ -1,8 +1,5 @@
 //! One member of the cluster, and the JSON form in which etcd stores it.
 
-use std::fmt;
-use std::num::NonZeroU64;
-
 use bytes::Bytes;
 use etched_proto::etcdserverpb as pb;
 use etched_storage::Table;
@@ -10,28 +7,6 @@ use serde::{Deserialize, Serialize};
 
 /// A change to a database row: the table, the key and the new value. A value of `None` deletes the row.
 pub type Row = (Table, Bytes, Option<Bytes>);
-
-/// The ID of a member. It is never 0, which raft and the API use for "no member".
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MemberId(NonZeroU64);
-
-impl MemberId {
-    /// Converts an ID from raft or the API. Returns `None` for 0.
-    pub fn new(id: u64) -> Option<Self> {
-        NonZeroU64::new(id).map(Self)
-    }
-
-    /// Returns the ID as a number.
-    pub const fn get(self) -> u64 {
-        self.0.get()
-    }
-}
-
-impl fmt::LowerHex for MemberId {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::LowerHex::fmt(&self.0, out)
-    }
-}
 
 /// A member as etcd writes it in JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

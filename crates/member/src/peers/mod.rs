@@ -15,8 +15,9 @@ use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use etched_cluster::member::{Member, MemberId};
+use etched_cluster::member::Member;
 use etched_datadir::error::StartError;
+use etched_proto::MemberId;
 use etched_proto::raftpb::Message;
 use etched_storage::View;
 use etched_transport::{

@@ -23,8 +23,8 @@ use etched_apply::error::Error;
 use etched_apply::fatal::Fatal;
 use etched_apply::raft_request::{self, RequestKind};
 use etched_apply::response::{ApplyResponse, Outcome};
-use etched_cluster::member::MemberId;
 use etched_consensus::{ConfChange, Entry, Node, Output, Role, SoftState};
+use etched_proto::MemberId;
 use etched_storage::Applied;
 use etched_wal::disk::Disk;
 

@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etched_apply::error::Error;
-use etched_cluster::member::{Member, MemberId};
+use etched_cluster::member::Member;
+use etched_proto::MemberId;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use http::StatusCode;

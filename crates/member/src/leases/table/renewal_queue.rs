@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use etched_apply::error::Error;
-use etched_cluster::member::MemberId;
+use etched_proto::MemberId;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::Instant;
 

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use etched_apply::fatal::Fatal;
-use etched_cluster::member::MemberId;
 use etched_cluster::state::Cluster;
+use etched_proto::MemberId;
 use etched_proto::etcdserverpb::ResponseHeader;
 use etched_system::Budgets;
 use parking_lot::Mutex;
