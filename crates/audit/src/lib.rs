@@ -23,6 +23,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etched_apply::applier::Notice;
+use etched_proto::MemberId;
 use etched_proto::etcdserverpb::AlarmType;
 
 use line::{FieldValue, KeyAccess, Line, Operation};
@@ -54,8 +55,8 @@ pub struct Deletion {
 
 /// Whether member `member_id` proposed the request with id `request`. The top 16 bits of a request id are the low 16
 /// bits of the proposer's member id.
-pub const fn is_proposer(member_id: u64, request: u64) -> bool {
-    request >> 48 == member_id & 0xffff
+pub const fn is_proposer(member_id: MemberId, request: u64) -> bool {
+    request >> 48 == member_id.get() & 0xffff
 }
 
 /// The sender of a call.
@@ -164,7 +165,7 @@ impl Audit {
 
     /// Called after the local member, `member_id`, has applied the request with id `request`. `revision` is the
     /// resulting store revision.
-    pub fn on_applied(&self, member_id: u64, request: u64, notice: &Notice, revision: i64) {
+    pub fn on_applied(&self, member_id: MemberId, request: u64, notice: &Notice, revision: i64) {
         match notice {
             Notice::LeaseRevoked { id, user, keys } if is_proposer(member_id, request) => {
                 let cause = self.0.revocations.cause(request, user, *id);

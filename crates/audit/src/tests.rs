@@ -89,7 +89,7 @@ fn keys_of_an_ended_lease_are_split_across_log_lines() {
     let other = 8 << 48;
     log.0.on_expiry_proposed(own + 1);
     for request in [other + 1, own + 1, own + 2] {
-        log.0.on_applied(7, request, &notice, 5);
+        log.0.on_applied(MemberId::new(7).unwrap(), request, &notice, 5);
     }
     let summarize = |line: &Value| json!([line["call"], line["keys"].as_array().map(Vec::len)]);
     let expected =

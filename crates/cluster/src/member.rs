@@ -1,6 +1,7 @@
 //! One member of the cluster, and the JSON form in which etcd stores it.
 
 use bytes::Bytes;
+use etched_proto::MemberId;
 use etched_proto::etcdserverpb as pb;
 use etched_storage::Table;
 use serde::{Deserialize, Serialize};
@@ -11,6 +12,7 @@ pub type Row = (Table, Bytes, Option<Bytes>);
 /// A member as etcd writes it in JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
+    /// Not a [`MemberId`], because etcd applies an entry that adds a member with ID 0, although raft ignores it.
     #[serde(default)]
     pub id: u64,
     #[serde(rename = "peerURLs", default, deserialize_with = "nullable")]
@@ -33,6 +35,10 @@ fn nullable<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Vec<String>, D
 }
 
 impl Member {
+    pub const fn has_id(&self, id: MemberId) -> bool {
+        self.id == id.get()
+    }
+
     pub fn to_proto(&self) -> pb::Member {
         pb::Member {
             id: self.id,

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use etched_consensus::{ConfChange, Entry, EntryKind};
+use etched_proto::MemberId;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::raftpb::ConfState;
 use etched_storage::Table;
@@ -86,6 +87,10 @@ impl Cluster {
             cluster.alarms.insert((alarm.member_id, alarm.alarm));
         }
         Ok(cluster)
+    }
+
+    pub fn member(&self, id: MemberId) -> Option<&Member> {
+        self.members.get(&id.get())
     }
 
     /// Whether member `id` is the only voter.

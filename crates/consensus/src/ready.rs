@@ -214,10 +214,10 @@ impl Node {
         let Ok(change) = ConfChange::decode(entry.data.clone()) else { return false };
         let voters = self.raw.raft.prs().conf().voters().ids();
         change.kind == ConfChangeKind::RemoveNode
-            && change.node_id != self.config.id
+            && change.node_id != self.config.id.get()
             && voters.len() == 2
             && voters.contains(change.node_id)
-            && voters.contains(self.config.id)
+            && voters.contains(self.config.id.get())
     }
 
     /// Creates the next append and tracks it as unsynced.

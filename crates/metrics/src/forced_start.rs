@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use etched_proto::MemberId;
 use parking_lot::Mutex;
 
 /// The voters before a start with `--force-new-cluster`, and whether each has been seen running since.
@@ -20,7 +21,8 @@ impl ForcedStart {
     }
 
     /// Whether a quorum of the former voters was running, including at least one other than the member `own_id`.
-    pub fn has_removed_quorum(&self, own_id: u64) -> bool {
+    pub fn has_removed_quorum(&self, own_id: MemberId) -> bool {
+        let own_id = own_id.get();
         let voters = self.0.lock();
         let others =
             voters.iter().filter(|(id, is_running)| **is_running && **id != own_id).count();
@@ -34,6 +36,7 @@ mod tests {
 
     #[test]
     fn forced_start_is_flagged_only_if_a_quorum_was_running() {
+        let own_id = MemberId::new(1).unwrap();
         for (voters, running, expected) in [
             (&[][..], &[2][..], false),
             (&[1], &[2], false),
@@ -47,7 +50,7 @@ mod tests {
             let start = ForcedStart::default();
             start.set_former_voters(voters);
             running.iter().for_each(|id| start.observe_running(*id));
-            assert_eq!(start.has_removed_quorum(1), expected, "{voters:?} {running:?}");
+            assert_eq!(start.has_removed_quorum(own_id), expected, "{voters:?} {running:?}");
         }
     }
 }

@@ -23,6 +23,7 @@ use std::time::Duration;
 use etched_apply::raft_request::RequestKind;
 use etched_cluster::version::{API_VERSION, ETCD_VERSION};
 use etched_exposition::Family;
+use etched_proto::MemberId;
 use etched_proto::etcdserverpb::AlarmType;
 use parking_lot::Mutex;
 use prometheus::{
@@ -304,7 +305,7 @@ pub struct CounterValues {
 
 impl Metrics {
     /// Creates the metrics of a member, with all counts at 0.
-    pub fn new(member_id: u64) -> Self {
+    pub fn new(member_id: MemberId) -> Self {
         let registry = Registry::new();
         register_constant_gauges(&registry, member_id);
         received::register(&registry);
@@ -413,7 +414,7 @@ fn by_success(family: &HistogramVec) -> [Histogram; 2] {
 }
 
 /// Registers the gauges whose values never change, such as the member id and the server version.
-fn register_constant_gauges(r: &Registry, member_id: u64) {
+fn register_constant_gauges(r: &Registry, member_id: MemberId) {
     let id = format!("{member_id:x}");
     label_gauge(
         r,

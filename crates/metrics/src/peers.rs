@@ -2,11 +2,12 @@
 
 use etched_cluster::state::Cluster;
 use etched_exposition::Family;
+use etched_proto::MemberId;
 use etched_transport::metrics::Metrics;
 use prometheus::TextEncoder;
 
 /// Renders the current and removed members of the cluster.
-pub fn render_known_peers(text: &mut String, local_id: u64, cluster: &Cluster) {
+pub fn render_known_peers(text: &mut String, local_id: MemberId, cluster: &Cluster) {
     let members = cluster.members.keys().map(|id| (id, 1));
     let removed = cluster.removed.iter().map(|id| (id, 0));
     let help = "1 for each current member of the cluster, and 0 for each removed member.";

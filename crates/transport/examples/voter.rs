@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use etched_proto::MemberId;
 use etched_proto::raftpb::{Entry, Message, MessageType, Snapshot, SnapshotMetadata};
 use etched_transport::{
     Body, Config, Dialer, IO_TIMEOUT, IdleTimeout, MessageRefused, Raft, SnapshotBody,
@@ -308,7 +309,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let local_id = id_of(id)?;
     let listener = TcpListener::bind(listen).await?;
     let config = Config {
-        id: local_id,
+        id: MemberId::new(local_id).ok_or("ID must not be 0")?,
         cluster_id: id_of(cluster_id)?,
         urls: vec![format!("http://{listen}")],
         version: "3.7.1",

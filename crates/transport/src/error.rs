@@ -2,6 +2,7 @@
 
 use std::io;
 
+use etched_proto::MemberId;
 use http::StatusCode;
 
 use crate::DecodeError;
@@ -48,7 +49,7 @@ pub enum Error {
         /// The id of the peer.
         peer: u64,
         /// The id of the local member.
-        local: u64,
+        local: MemberId,
     },
     /// Status 412 with an unknown reason.
     #[error("unhandled error {0:?} when precondition failed")]

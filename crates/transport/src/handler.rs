@@ -132,7 +132,7 @@ impl Transport {
     ) -> Result<Option<HeaderValue>, Response<Body>> {
         let Some(recipient) = headers.get(identity::RECIPIENT) else { return Ok(None) };
         let local_identity =
-            identity::header_value(self.local.config.cluster_id, self.local.config.id);
+            identity::header_value(self.local.config.cluster_id, self.local.config.id.get());
         let history = wire::header_str(headers, &wire::HISTORY);
         if recipient == local_identity
             && (history.is_empty() || self.local.raft.accepts_history(0, history, ""))

@@ -13,12 +13,13 @@ use crate::url::PeerUrl;
 use crate::version::Version;
 use crate::{Error, MessageRefused, Raft};
 
+use etched_proto::MemberId;
 use etched_proto::raftpb::Message;
 
 /// The settings of a [`Transport`](crate::Transport).
 pub struct Config {
     /// The id of this member.
-    pub id: u64,
+    pub id: MemberId,
     /// The id of the local member's cluster.
     pub cluster_id: u64,
     /// The local member's peer URLs. Members that do not know the local member yet send their replies to these URLs.
@@ -70,7 +71,7 @@ impl LocalMember {
             }
         };
         let headers = Headers {
-            id: hex(config.id),
+            id: hex(config.id.get()),
             cluster_id: hex(config.cluster_id),
             version: HeaderValue::from_static(config.version),
             urls,
@@ -98,7 +99,7 @@ impl LocalMember {
             );
             return Err(MessageRefused::Removed);
         }
-        if to != self.config.id {
+        if to != self.config.id.get() {
             tracing::warn!(
                 "local-member-id" = %Hex(self.config.id),
                 "mismatch-member-id" = %Hex(to),
@@ -111,9 +112,9 @@ impl LocalMember {
 }
 
 /// Displays an id in hexadecimal, as etcd does.
-pub(crate) struct Hex(pub(crate) u64);
+pub(crate) struct Hex<T>(pub(crate) T);
 
-impl fmt::Display for Hex {
+impl<T: fmt::LowerHex> fmt::Display for Hex<T> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{:x}", self.0)
     }

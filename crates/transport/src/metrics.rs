@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use etched_proto::MemberId;
 use parking_lot::Mutex;
 use prometheus::core::{Collector, MetricVec, MetricVecBuilder};
 use prometheus::proto::MetricFamily;
@@ -44,7 +45,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    pub(crate) fn new(local_id: u64) -> Self {
+    pub(crate) fn new(local_id: MemberId) -> Self {
         let registry = Registry::new();
         let unexported = Families::register(&Registry::new(), local_id);
         Self {
@@ -235,7 +236,7 @@ struct SnapshotFamilies {
 
 impl Families {
     #[rustfmt::skip]
-    fn register(registry: &Registry, local_id: u64) -> Self {
+    fn register(registry: &Registry, local_id: MemberId) -> Self {
         let counter = |label, opts| register(registry, IntCounterVec::new(opts, &[label]));
         let gauge = |label, opts| register(registry, IntGaugeVec::new(opts, &[label]));
         // Each bucket bound is twice the previous one.
@@ -306,6 +307,10 @@ mod tests {
 
     use super::*;
 
+    fn metrics() -> Metrics {
+        Metrics::new(MemberId::new(1).unwrap())
+    }
+
     /// The exported lines that contain `part`, without comments.
     fn samples(metrics: &Metrics, part: &str) -> Vec<String> {
         let text = TextEncoder::new().encode_to_string(&metrics.gather()).unwrap();
@@ -315,7 +320,7 @@ mod tests {
 
     #[test]
     fn histogram_buckets_are_cumulative_and_inclusive() {
-        let metrics = Metrics::new(1);
+        let metrics = metrics();
         for seconds in [0.00005, 0.0001, 0.00015, 4.0] {
             metrics.peer(0xa).round_trips.observe(seconds);
         }
@@ -330,7 +335,7 @@ mod tests {
 
     #[test]
     fn tracked_peer_ids_and_addresses_are_bounded() {
-        let metrics = Metrics::new(1);
+        let metrics = metrics();
         for number in 0..1000 {
             metrics.peer(number).count_sent_bytes(1);
             metrics.count_bad_request(&number.to_string());
@@ -342,7 +347,7 @@ mod tests {
 
     #[test]
     fn gauge_has_no_value_until_first_used() {
-        let metrics = Metrics::new(1);
+        let metrics = metrics();
         let peer = metrics.peer(2);
         assert!(metrics.gather().is_empty());
         let guard = peer.snapshot_send.track_in_flight();
@@ -362,7 +367,7 @@ mod tests {
 
     #[test]
     fn counters_appear_with_their_first_nonzero_count() {
-        let metrics = Metrics::new(1);
+        let metrics = metrics();
         let peer = metrics.peer(2);
         peer.count_sent_bytes(0);
         peer.count_received_bytes(0);
@@ -376,7 +381,7 @@ mod tests {
 
     #[test]
     fn only_the_latest_stream_failure_is_exported() {
-        let metrics = Metrics::new(1);
+        let metrics = metrics();
         let peer = metrics.peer(2);
         for cause in ["dns", "tls", "tls"] {
             peer.set_stream_failure(Some(cause));

@@ -180,7 +180,7 @@ async fn connect_and_read(link: &Arc<Link>, kind: StreamType, url: &PeerUrl) -> 
 
 /// Reads until the peer ends the stream.
 async fn read(link: &Link, kind: StreamType, mut body: Incoming) -> Result<(), Error> {
-    let mut decoder = Decoder::new(kind, link.local.config.id, link.id);
+    let mut decoder = Decoder::new(kind, link.local.config.id.get(), link.id);
     while let Some(frame) = body.frame().await {
         let Ok(bytes) = frame?.into_data() else { continue };
         decoder.extend(&bytes);

@@ -106,7 +106,7 @@ impl Transport {
     pub fn add_peer(&self, id: u64, urls: &[impl AsRef<str>]) {
         let parsed = PeerUrl::parse_stored(id, urls);
         let mut members = self.members.write();
-        if members.stopped || id == self.local.config.id || members.peers.contains_key(&id) {
+        if members.stopped || id == self.local.config.id.get() || members.peers.contains_key(&id) {
             return;
         }
         members.forget_remote(id);
@@ -125,7 +125,7 @@ impl Transport {
     /// # Errors
     /// [`Error::Url`]. The member is not recorded, so its next request can supply valid URLs.
     pub fn add_remote(&self, id: u64, urls: &[impl AsRef<str>]) -> Result<(), Error> {
-        if id == self.local.config.id || self.members.read().contains(id) {
+        if id == self.local.config.id.get() || self.members.read().contains(id) {
             return Ok(());
         }
         let parsed = PeerUrl::parse_all(urls)?;

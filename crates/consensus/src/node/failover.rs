@@ -120,7 +120,9 @@ impl Node {
         let local_log = (log.last_term(), log.last_index());
         let candidate_log = (message.log_term, message.index);
         let is_local_better = match self.may_campaign_early() || state != StateRole::Follower {
-            true => (local_log, Reverse(self.config.id)) > (candidate_log, Reverse(message.from)),
+            true => {
+                (local_log, Reverse(self.config.id.get())) > (candidate_log, Reverse(message.from))
+            }
             false => local_log > candidate_log,
         };
         if !is_local_better {

@@ -240,7 +240,7 @@ impl Node {
         if let Some(log_term) = self.term_of(index) {
             let mut message = Message::default();
             message.set_msg_type(MessageType::MsgAppend);
-            message.from = self.config.id;
+            message.from = self.config.id.get();
             message.to = peer;
             message.term = self.term();
             message.index = index;

@@ -111,7 +111,7 @@ impl Node {
         if term != self.term() || self.is_leader() || !self.accepts_proposals() {
             return;
         }
-        let from = self.config.id;
+        let from = self.config.id.get();
         let to = self.leader();
         let mut message = Message { from, to, term, ..Message::default() };
         message.set_msg_type(MessageType::MsgPropose);

@@ -168,7 +168,7 @@ impl Node {
             return Err(Error::StoreAheadOfLog { applied: hard_state.commit, last: log.last() });
         }
         let raft_config = raft::Config {
-            id: config.id,
+            id: config.id.get(),
             election_tick: config.election_ticks,
             min_election_tick: config.min_election_ticks(),
             max_election_tick: config.min_election_ticks() + config.election_ticks,
@@ -181,7 +181,7 @@ impl Node {
             max_uncommitted_size: 1 << 30,
             ..raft::Config::default()
         };
-        let raw = RawNode::new(&raft_config, log, &logger::logger(config.id))?;
+        let raw = RawNode::new(&raft_config, log, &logger::logger(config.id.get()))?;
         logger::started(&raw.raft);
         let mut node = Self {
             raw,
@@ -197,7 +197,7 @@ impl Node {
             acknowledged: None,
             held_messages: VecDeque::new(),
             installed: None,
-            reads: ReadContexts::new(config.id, config.boot),
+            reads: ReadContexts::new(config.id.get(), config.boot),
             flow: Flow::new(config.flow),
             stall: Stall::default(),
             fitness: None,
@@ -420,7 +420,7 @@ impl Node {
         }
         let mut message = eraftpb::Message::default();
         message.set_msg_type(eraftpb::MessageType::MsgPropose);
-        message.from = self.config.id;
+        message.from = self.config.id.get();
         message.entries = entries.into();
         match self.raw.raft.step(message) {
             Ok(()) => Ok(true),
@@ -457,7 +457,7 @@ impl Node {
     pub fn apply_conf_change(&mut self, change: &ConfChange) -> Result<raftpb::ConfState, Error> {
         if let Some(change) = change.for_raft() {
             let state = self.raw.apply_conf_change(&change)?;
-            logger::configuration(self.config.id, &state);
+            logger::configuration(self.config.id.get(), &state);
         }
         if self.is_leader() && !self.raw.raft.promotable() {
             self.step_down_after_removal();
@@ -511,7 +511,7 @@ impl Node {
         let peer = |(id, peer_progress): (&u64, &raft::Progress)| PeerProgress {
             id: *id,
             matched: peer_progress.matched,
-            recent_active: peer_progress.recent_active || *id == self.config.id,
+            recent_active: peer_progress.recent_active || *id == self.config.id.get(),
             is_learner: progress.conf().learners().contains(id),
             pending_snapshot: peer_progress.pending_snapshot,
         };
@@ -716,7 +716,7 @@ impl Node {
 
     fn view(&self) -> NodeView {
         NodeView {
-            id: self.config.id,
+            id: self.config.id.get(),
             term: self.term(),
             role: self.role(),
             last: self.last_index(),

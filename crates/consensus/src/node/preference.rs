@@ -49,7 +49,9 @@ impl Node {
     /// by how much of the log they have.
     pub(super) fn successors(&self) -> Vec<PeerProgress> {
         let mut others = self.peers();
-        others.retain(|peer| peer.id != self.config.id && !peer.is_learner && peer.recent_active);
+        others.retain(|peer| {
+            peer.id != self.config.id.get() && !peer.is_learner && peer.recent_active
+        });
         others.sort_by_key(|peer| (self.is_willing(peer.id), peer.matched));
         others.reverse();
         others
@@ -59,7 +61,7 @@ impl Node {
     /// another connected voter does not. `is_connected` tells whether a member is reachable.
     pub fn successor(&self, preferred: u64, is_connected: impl Fn(u64) -> bool) -> u64 {
         let is_eligible = |peer: &PeerProgress| {
-            peer.id != self.config.id
+            peer.id != self.config.id.get()
                 && !peer.is_learner
                 && self.is_willing(peer.id)
                 && is_connected(peer.id)

@@ -34,7 +34,7 @@ impl Node {
     pub(crate) fn step_down_after_removal(&mut self) {
         let commit = self.commit();
         let is_caught_up =
-            |peer: &crate::PeerProgress| peer.id != self.config.id && peer.matched >= commit;
+            |peer: &crate::PeerProgress| peer.id != self.config.id.get() && peer.matched >= commit;
         let peers =
             self.peers().iter().filter(|peer| is_caught_up(peer)).map(|peer| peer.id).collect();
         self.step_down();
@@ -69,7 +69,7 @@ impl Node {
         };
         self.own_removal.take_if(has_expired);
         let index = self.commit();
-        let local_id = self.config.id;
+        let local_id = self.config.id.get();
         let (Some(removal), Some(log_term)) = (&self.own_removal, self.term_of(index)) else {
             return;
         };

@@ -82,7 +82,7 @@ impl Node {
         };
         self.snapshot_holds.retain(|peer, hold| is_waiting(*peer, hold.until + HOLD_LIMIT_TTL));
         let followers =
-            progress.iter().filter(|(id, _)| self.is_leader() && **id != self.config.id);
+            progress.iter().filter(|(id, _)| self.is_leader() && **id != self.config.id.get());
         // A new leader knows nothing about a silent follower, except what the previous leader announced.
         let log = self.raw.store();
         let backlog = followers.filter_map(|(_, peer_progress)| {
@@ -128,7 +128,10 @@ impl Node {
     /// must check its index.
     #[must_use]
     pub fn offer_snapshot(&mut self, peer: u64, mark: &SnapshotMark) -> bool {
-        if !self.is_leader() || peer == self.config.id || self.raw.raft.prs().get(peer).is_none() {
+        if !self.is_leader()
+            || peer == self.config.id.get()
+            || self.raw.raft.prs().get(peer).is_none()
+        {
             return false;
         }
         self.raw.mut_store().set_snapshot(peer, crate::convert::mark_to_raft(mark));

@@ -1,5 +1,6 @@
 //! The input and output types of [`Node`].
 
+use etched_proto::MemberId;
 use etched_proto::raftpb;
 use etched_wal::{Entry, EntryId, HardState, SnapshotMark};
 
@@ -12,8 +13,8 @@ use crate::writer::Append;
 /// Timing and identity of a member.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Member id; not 0.
-    pub id: u64,
+    /// The local member's id.
+    pub id: MemberId,
     /// Ticks without a leader before a campaign (`--election-timeout` / `--heartbeat-interval`).
     pub election_ticks: usize,
     /// Whether a pre-vote round comes first (`--pre-vote`).

@@ -22,7 +22,7 @@ fn group(voters: &[u64], change: impl Fn(Config) -> Config) -> Group {
 }
 
 fn avoiding(ids: &'static [u64]) -> impl Fn(Config) -> Config {
-    |config| Config { avoids_leadership: ids.contains(&config.id), ..config }
+    |config| Config { avoids_leadership: ids.contains(&config.id.get()), ..config }
 }
 
 fn leaders(group: &Group) -> Vec<(u64, u64)> {
@@ -137,7 +137,8 @@ fn member_that_sees_all_peers_down_keeps_its_leader() {
 
 #[test]
 fn leader_down_reports_are_ignored_if_fast_failover_is_disabled() {
-    let mut group = group(&[1, 2, 3], |config| Config { fast_failover: config.id != 1, ..config });
+    let mut group =
+        group(&[1, 2, 3], |config| Config { fast_failover: config.id.get() != 1, ..config });
     assert_eq!(group.at(2).node.propose_bound([Bytes::new()]).unwrap(), Proposed::Unbound);
     let mut group = self::group(&[1, 2, 3], |config| Config { fast_failover: false, ..config });
     report_down(&mut group, 1, &[2, 3], true);

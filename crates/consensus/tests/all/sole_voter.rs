@@ -8,11 +8,13 @@ use etched_proto::raftpb::ConfState;
 use etched_sim::{Loss, SimDisk};
 use etched_wal::{EntryId, Options, SnapshotMark, Wal};
 
+use crate::support::member_id;
+
 const ID: u64 = 7;
 
 fn config() -> Config {
     Config {
-        id: ID,
+        id: member_id(ID),
         election_ticks: 10,
         pre_vote: true,
         fast_failover: true,

@@ -11,6 +11,7 @@ use etched_consensus::{
     Append, ConfChange, Config, Entry, EntryKind, FlowLimits, InitialState, Node, Output,
     ReadState, SoftState,
 };
+use etched_proto::MemberId;
 use etched_proto::raftpb::{ConfState, Message, MessageType};
 
 pub(crate) const ELECTION_TICKS: usize = 5;
@@ -33,9 +34,13 @@ pub(crate) struct Member {
     pub(crate) holds_install: bool,
 }
 
+pub(crate) fn member_id(id: u64) -> MemberId {
+    MemberId::new(id).unwrap()
+}
+
 pub(crate) fn config(id: u64) -> Config {
     Config {
-        id,
+        id: member_id(id),
         election_ticks: ELECTION_TICKS,
         pre_vote: true,
         fast_failover: true,

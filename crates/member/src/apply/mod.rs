@@ -357,7 +357,7 @@ impl Apply {
     /// applies entries of unknown age.
     fn observe_start(&self, peer: u64, request_id: u64, now: Instant) {
         let member = &self.member;
-        if peer != member.member_id && member.lifecycle.is_published() {
+        if peer != member.member_id.get() && member.lifecycle.is_published() {
             let is_restart = member
                 .cluster
                 .read()
@@ -464,7 +464,7 @@ impl Apply {
             Notice::AlarmDisarmed { member_id, kind } => {
                 metrics.count_alarm(*member_id, *kind, -1.0);
                 report::disarmed(*member_id, *kind);
-                let own_alarm = (self.member.member_id, AlarmType::Nospace as i32);
+                let own_alarm = (self.member.member_id.get(), AlarmType::Nospace as i32);
                 if (*member_id, *kind) == own_alarm
                     && self.applied.index > self.member.raft.replayed
                 {

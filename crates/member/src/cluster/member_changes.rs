@@ -107,7 +107,7 @@ pub(crate) async fn remove_with_context(
 
 /// Chooses the successor of a leader that is being removed: the local member, unless it is the one being removed.
 fn next_leader(member: &MemberState, removed: u64) -> Option<u64> {
-    let local_id = member.member_id;
+    let local_id = member.member_id.get();
     if local_id == removed {
         peers::longest_connected(&member.cluster, &member.peers)
     } else {
@@ -236,7 +236,7 @@ pub fn check_remove(state: &MemberState, id: u64) -> Result<(), Error> {
     };
     refuse_unless(remaining.started >= quorum(remaining.all), "remove")?;
     // A member that is down may be removed, because the quorum works without it.
-    if id != state.member_id && state.peers.active_since(id).is_none() {
+    if id != state.member_id.get() && state.peers.active_since(id).is_none() {
         return Ok(());
     }
     let active = count_connected(state, &voters.ids);
@@ -257,7 +257,8 @@ pub fn check_remove(state: &MemberState, id: u64) -> Result<(), Error> {
 fn count_connected(member: &MemberState, ids: &[u64]) -> usize {
     let healthy = |id: &u64| {
         let since = member.peers.active_since(*id);
-        *id == member.member_id || since.is_some_and(|since| clock::since(since) > HEALTHY_AFTER)
+        *id == member.member_id.get()
+            || since.is_some_and(|since| clock::since(since) > HEALTHY_AFTER)
     };
     ids.iter().filter(|id| healthy(id)).count()
 }
@@ -269,7 +270,7 @@ async fn check_learner_is_ready(state: &MemberState, id: u64) -> Result<(), Erro
     let match_index =
         |id: u64| matched.iter().find(|(member, _)| *member == id).map(|(_, index)| *index);
     let learner_index = match_index(id).ok_or(Error::MemberNotFound)?;
-    let leader_index = match_index(state.member_id).unwrap_or_default();
+    let leader_index = match_index(state.member_id.get()).unwrap_or_default();
     let ratio = learner_index as f64 / leader_index as f64;
     if ratio < LEARNER_READY_RATIO {
         tracing::error!(

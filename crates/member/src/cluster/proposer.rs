@@ -7,6 +7,7 @@ use etched_apply::raft_request::RequestKind;
 use etched_authentication::NoCredentials;
 use etched_cluster::state::Cluster;
 use etched_cluster::version::Version;
+use etched_proto::MemberId;
 use etched_proto::etcdserverpb::alarm_request::AlarmAction;
 use etched_proto::etcdserverpb::{AlarmType, CompactionRequest};
 use etched_proto::membershippb::ClusterVersionSetRequest;
@@ -28,7 +29,7 @@ impl<'m> Proposer<'m> {
         Self(member)
     }
 
-    pub(crate) const fn member_id(self) -> u64 {
+    pub(crate) const fn member_id(self) -> MemberId {
         self.0.member_id
     }
 

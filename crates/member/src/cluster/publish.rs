@@ -7,6 +7,7 @@ use std::sync::Arc;
 use etched_apply::error::Error;
 use etched_apply::raft_request::RequestKind;
 use etched_authentication::NoCredentials;
+use etched_proto::MemberId;
 use etched_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use prost::Message;
 use tokio::sync::watch;
@@ -18,9 +19,9 @@ use crate::state::config::Config;
 use crate::state::member::MemberState;
 
 /// The name and the client URLs of this member.
-pub fn attributes(config: &Config, member_id: u64) -> ClusterMemberAttrSetRequest {
+pub fn attributes(config: &Config, member_id: MemberId) -> ClusterMemberAttrSetRequest {
     ClusterMemberAttrSetRequest {
-        member_id,
+        member_id: member_id.get(),
         member_attributes: Some(Attributes {
             name: config.name.clone(),
             client_urls: config.advertise_client_urls.clone(),
@@ -31,7 +32,7 @@ pub fn attributes(config: &Config, member_id: u64) -> ClusterMemberAttrSetReques
 /// Returns whether an unpublished member may serve requests from its local data. It may not while it is still joining,
 /// or while the root user has yet to be created.
 pub fn may_serve_without_quorum(member: &MemberState) -> bool {
-    member.cluster.read().members.contains_key(&member.member_id) && !root_user::is_missing(member)
+    member.cluster.read().member(member.member_id).is_some() && !root_user::is_missing(member)
 }
 
 /// Proposes this member's attributes, retrying until the proposal succeeds or the server stops. Then creates the root

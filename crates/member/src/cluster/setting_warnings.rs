@@ -5,6 +5,8 @@
 
 use std::net::IpAddr;
 
+use etched_proto::MemberId;
+
 use crate::state::cluster::SharedCluster;
 use crate::state::config::{Config, Listen};
 use crate::state::member::MemberState;
@@ -23,15 +25,15 @@ pub fn flags(member: &MemberState) -> impl Iterator<Item = &'static str> {
     checks.into_iter().filter_map(|(flag, applies)| applies.then_some(flag))
 }
 
-fn stored_peer_urls(cluster: &SharedCluster, member_id: u64) -> Option<Vec<String>> {
-    cluster.read().members.get(&member_id).map(|member| member.peer_urls.clone())
+fn stored_peer_urls(cluster: &SharedCluster, member_id: MemberId) -> Option<Vec<String>> {
+    cluster.read().member(member_id).map(|member| member.peer_urls.clone())
 }
 
 /// Returns the peer URLs that the cluster stores for this member, if they differ from the configured ones.
 pub fn other_stored_peer_urls(
     config: &Config,
     cluster: &SharedCluster,
-    member_id: u64,
+    member_id: MemberId,
 ) -> Option<Vec<String>> {
     let configured = &config.advertise_peer_urls;
     let stored = stored_peer_urls(cluster, member_id)?;
@@ -44,7 +46,8 @@ pub fn other_stored_peer_urls(
 /// member.
 pub fn is_separate_cluster(member: &MemberState) -> bool {
     let cluster = member.cluster.read();
-    let is_alone = cluster.members.keys().eq([&member.member_id]) && cluster.removed.is_empty();
+    let is_alone =
+        cluster.members.keys().eq([&member.member_id.get()]) && cluster.removed.is_empty();
     member.config.initial_cluster.len() > 1 && is_alone && member.raft.is_leader()
 }
 

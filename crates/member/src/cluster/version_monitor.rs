@@ -45,7 +45,7 @@ async fn member_versions(config: &Config, proposer: Proposer<'_>) -> Vec<(u64, O
     for member in members {
         // New members start one at a time. The prober reports any that remain unreachable.
         let has_served = !member.client_urls.is_empty();
-        let version = if member.id == proposer.member_id() {
+        let version = if member.has_id(proposer.member_id()) {
             proposer.own_version()
         } else {
             let client = proposer.client_for(member.id).with_warnings(has_served);

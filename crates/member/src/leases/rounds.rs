@@ -125,7 +125,7 @@ async fn round(
     if response.supports_batches || ids.len() > 1 {
         // This member may have been elected while it waited. It would then never get a response that corrects the
         // record.
-        let remote_leader = member.raft.leader().filter(|leader| leader.get() != member.member_id);
+        let remote_leader = member.raft.leader().filter(|leader| *leader != member.member_id);
         member.leases.renewals.lock().unbatched_leader =
             remote_leader.filter(|_| !response.supports_batches);
     }

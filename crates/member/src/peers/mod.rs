@@ -31,7 +31,6 @@ use crate::peers::links::PeerHandles;
 use crate::peers::links::network::Network;
 use crate::raft::interface::event::Event;
 use crate::raft::interface::handle::RaftHandle;
-use crate::repair::evidence::protocol::Caller;
 use crate::state::clock;
 use crate::state::cluster::SharedCluster;
 use crate::state::config::Config;
@@ -235,11 +234,12 @@ pub enum NetworkSetup {
 }
 
 impl NetworkSetup {
-    /// Creates the network for the local member `caller`. No peer is dialed before [`connect`].
+    /// Creates the network for the local member `id`. No peer is dialed before [`connect`].
     pub(crate) fn open(
         self,
         config: &Config,
-        caller: Caller,
+        cluster_id: u64,
+        id: MemberId,
         member: &Weak<MemberState>,
     ) -> Result<Box<dyn Network>, StartError> {
         let (dialer, runtime) = match self {
@@ -247,8 +247,8 @@ impl NetworkSetup {
             Self::Other(network) => return Ok(network),
         };
         let transport = TransportConfig {
-            id: caller.member_id,
-            cluster_id: caller.cluster_id,
+            id,
+            cluster_id,
             urls: config.advertise_peer_urls.clone(),
             version: etched_cluster::version::ETCD_VERSION,
             dialer,
@@ -264,7 +264,12 @@ impl NetworkSetup {
 }
 
 /// Connects to the other members. `remotes` are the members of a cluster that this one is about to join.
-pub fn connect(cluster: &SharedCluster, peers: &PeerHandles, member_id: u64, remotes: &[Member]) {
+pub fn connect(
+    cluster: &SharedCluster,
+    peers: &PeerHandles,
+    member_id: MemberId,
+    remotes: &[Member],
+) {
     let Some(transport) = peers.transport() else { return };
     for remote in remotes {
         if let Err(error) = transport.add_remote(remote.id, &remote.peer_urls) {
@@ -273,7 +278,7 @@ pub fn connect(cluster: &SharedCluster, peers: &PeerHandles, member_id: u64, rem
         }
     }
     let members: Vec<Member> = cluster.read().members.values().cloned().collect();
-    for member in members.iter().filter(|member| member.id != member_id) {
+    for member in members.iter().filter(|member| !member.has_id(member_id)) {
         transport.add_peer(member.id, &member.peer_urls);
     }
 }

@@ -71,7 +71,7 @@ impl<D: Disk> RaftThread<D> {
             || member.raft.status.pending.load(Ordering::Relaxed) > 0
             || self.reads.next_attempt().is_some()
             || member.leases.renewals.lock().tasks > 0;
-        let is_follower = ![0, member.member_id].contains(&self.node.leader());
+        let is_follower = ![0, member.member_id.get()].contains(&self.node.leader());
         update_wait(&mut waits.leader, self.node.leader() == 0);
         update_wait(&mut waits.confirmation, is_follower && needs_leader);
         update_wait(&mut waits.appended, self.applied < self.node.last_index());

@@ -473,7 +473,7 @@ mod tests {
 
     #[test]
     fn every_wal_fsync_is_counted_and_slow_ones_are_logged() {
-        let metrics = Metrics::new(7);
+        let metrics = Metrics::new(etched_proto::MemberId::new(7).unwrap());
         let millis = Duration::from_millis;
         let times = IoTimes {
             writes: vec![millis(1)],

@@ -36,7 +36,7 @@ pub(super) struct OwnRemoval {
 impl<D: Disk> RaftThread<D> {
     /// Whether `change` removes this member.
     pub(super) fn is_own_removal(&self, change: &ConfChange) -> bool {
-        change.kind == ConfChangeKind::RemoveNode && change.node_id == self.member.member_id
+        change.kind == ConfChangeKind::RemoveNode && change.node_id == self.member.member_id.get()
     }
 
     /// Stops a removed member once another member has confirmed the removal, or after a timeout.
@@ -56,7 +56,7 @@ impl<D: Disk> RaftThread<D> {
         for id in std::mem::take(&mut self.own_removal).request_ids {
             let Some(waiter) = self.waiters.take(id) else { continue };
             let mut members = self.member.cluster.read().members.clone();
-            members.remove(&self.member.member_id);
+            members.remove(&self.member.member_id.get());
             self.respond(waiter, Ok(ApplyResponse::Members(members.into_values().collect())));
         }
         self.member.lifecycle.stop_as_removed();

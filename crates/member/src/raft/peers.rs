@@ -252,7 +252,7 @@ impl<D: Disk> RaftThread<D> {
 
     /// Updates the peer connections after a membership change.
     pub(super) fn update_connections(&mut self, change: &Change) {
-        let local_id = self.member.member_id;
+        let local_id = self.member.member_id.get();
         self.member.raft.update_is_learner(&self.member.cluster.read());
         if let Change::Remove(id) = change {
             self.snapshots.cancel(*id);

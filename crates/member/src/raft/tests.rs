@@ -320,7 +320,7 @@ fn concurrent_conf_changes_from_a_peer_are_all_applied() {
     change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
     raft_thread.advance(now).expect("the disk works");
     for node_id in [10, 11] {
-        let to = Some(raft_thread.member.member_id);
+        let to = Some(raft_thread.member.member_id.get());
         let proposal = raftpb::Message { to, ..proposed_addition(9, node_id) };
         assert!(raft_thread.member.peers.incoming.try_add(&proposal));
         raft_thread.on_event(Event::Message(Box::new(proposal))).expect("the disk works");
@@ -342,7 +342,8 @@ async fn removal_of_the_local_member_succeeds_once_a_peer_reports_it_as_removed(
     change(&mut raft_thread, ConfChangeKind::AddNode, 9);
     raft_thread.advance(now).expect("the disk works");
     let _other = request_change(&mut raft_thread, ConfChangeKind::AddNode, 10);
-    let response = request_change(&mut raft_thread, ConfChangeKind::RemoveNode, state.member_id);
+    let response =
+        request_change(&mut raft_thread, ConfChangeKind::RemoveNode, state.member_id.get());
     raft_thread.advance(raft_thread.next_tick).expect("the disk works");
     assert_eq!(
         raft_thread.waiters.proposals.lock().len(),
@@ -450,7 +451,7 @@ fn write_that_timed_out_without_a_leader_is_not_proposed() {
     let heartbeat = raftpb::Message {
         r#type: Some(raftpb::MessageType::MsgHeartbeat.into()),
         from: Some(9),
-        to: Some(raft_thread.member.member_id),
+        to: Some(raft_thread.member.member_id.get()),
         term: Some(raft_thread.node.term() + 1),
         ..Default::default()
     };

@@ -53,7 +53,7 @@ async fn run_jobs(member: &Arc<MemberState>) {
     let proposer = Proposer::new(member);
     let threads = &lifecycle.threads;
     let ticker = member.lifecycle.job_ticker();
-    let rank = || member.cluster.read().members.range(..member.member_id).count();
+    let rank = || member.cluster.read().members.range(..member.member_id.get()).count();
     let defragment = async || defragment::run_automatic(Arc::clone(member)).await;
     let upkeep = async {
         // Wait until the member is published, because it has applied its log by then.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use etched_apply::raft_request::{self, RequestKind};
+use etched_proto::MemberId;
 use etched_proto::etcdserverpb::alarm_request::AlarmAction;
 use etched_proto::etcdserverpb::{AlarmRequest, AlarmType};
 
@@ -17,7 +18,7 @@ use crate::store::database::Store;
 
 /// Raises and disarms alarms.
 pub struct Alarms {
-    pub(super) member_id: u64,
+    pub(super) member_id: MemberId,
     pub(super) config: Arc<Config>,
     pub(super) raft: Arc<RaftHandle>,
     pub(super) cluster: SharedCluster,
@@ -27,7 +28,7 @@ pub struct Alarms {
 impl Alarms {
     /// Raises an alarm for this member, unless the alarm is active already.
     pub fn raise_alarm(&self, alarm: AlarmType) {
-        self.raise_alarm_for(self.member_id, alarm);
+        self.raise_alarm_for(self.member_id.get(), alarm);
     }
 
     /// Raises an alarm for a member, or for all members if `member_id` is 0, unless the alarm is active already.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use etched_proto::MemberId;
 use etched_transport::Recipient;
 
 use crate::peers::links::PeerHandles;
@@ -16,7 +17,7 @@ use crate::state::gate::Gate;
 /// The IDs and the log history that this member presents to its peers.
 pub struct Identity {
     pub(super) cluster_id: u64,
-    pub(super) member_id: u64,
+    pub(super) member_id: MemberId,
     pub(super) config: Arc<Config>,
     pub(super) cluster: SharedCluster,
     pub(super) repair: Arc<RepairState>,
@@ -25,7 +26,7 @@ pub struct Identity {
 
 impl Identity {
     pub(crate) const fn as_caller(&self) -> Caller {
-        Caller { cluster_id: self.cluster_id, member_id: self.member_id }
+        Caller { cluster_id: self.cluster_id, member_id: self.member_id.get() }
     }
 
     pub(crate) fn history(&self) -> LogHistory {

@@ -16,6 +16,7 @@ use etched_apply::fatal::Fatal;
 use etched_authentication::Auth;
 use etched_metrics::{CounterValues, GaugeValues, Metrics};
 use etched_mvcc::Reader;
+use etched_proto::MemberId;
 
 use crate::auth::callers::Authorizer;
 use crate::cluster::older_members::OlderMembers;
@@ -52,7 +53,7 @@ pub struct MemberState {
     pub identity: Identity,
 
     pub config: Arc<Config>,
-    pub member_id: u64,
+    pub member_id: MemberId,
     pub cluster_id: u64,
     pub reader: Reader,
     pub hub: Arc<etched_watch::Hub>,
@@ -76,7 +77,7 @@ pub struct MemberState {
 /// The parts that start-up creates. [`MemberState::new`] builds the other parts from them.
 pub(crate) struct Components {
     pub(crate) config: Arc<Config>,
-    pub(crate) member_id: u64,
+    pub(crate) member_id: MemberId,
     pub(crate) cluster_id: u64,
     pub(crate) reader: Reader,
     pub(crate) hub: Arc<etched_watch::Hub>,

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use etched_apply::error::Error;
+use etched_proto::MemberId;
 
 use crate::lifecycle::Lifecycle;
 use crate::peers::links::PeerHandles;
@@ -14,7 +15,7 @@ use crate::state::config::Config;
 
 /// Finds the likely cause of a timeout.
 pub(crate) struct Timeouts {
-    pub(super) member_id: u64,
+    pub(super) member_id: MemberId,
     pub(super) config: Arc<Config>,
     pub(super) raft: Arc<RaftHandle>,
     pub(super) lifecycle: Arc<Lifecycle>,
@@ -40,11 +41,12 @@ impl Timeouts {
         if leader.is_none() && started > elected && !self.had_leader_since(started) {
             return Error::DeadlineExceeded;
         }
-        let connected =
-            |id| id == self.member_id || self.peers.active_since(id).is_some_and(|at| at < started);
+        let connected = |id| {
+            id == self.member_id.get() || self.peers.active_since(id).is_some_and(|at| at < started)
+        };
         let cluster = self.cluster.read();
         let is_connected = match leader {
-            Some(leader) if leader.get() != self.member_id => connected(leader.get()),
+            Some(leader) if leader != self.member_id => connected(leader.get()),
             _ => {
                 let voters = cluster.members.values().filter(|member| !member.is_learner);
                 let voters: Vec<u64> = voters.map(|member| member.id).collect();

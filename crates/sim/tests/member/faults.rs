@@ -46,7 +46,7 @@ async fn disarm_nospace_alarm(member: &MemberState) {
     let alarm = pb::AlarmType::Nospace;
     let request = pb::AlarmRequest {
         action: action as i32,
-        member_id: member.member_id,
+        member_id: member.member_id.get(),
         alarm: alarm as i32,
     };
     // Ignore errors, because the disk may crash before the request completes.

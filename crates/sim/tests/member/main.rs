@@ -310,7 +310,7 @@ fn crash_during_the_first_start_preserves_the_member_identity() {
             let names: Vec<&str> =
                 cluster.members.values().map(|member| member.name.as_str()).collect();
             assert_eq!(names, ["default"], "{case}");
-            assert!(cluster.members.contains_key(&parts.state.member_id), "{case}");
+            assert!(cluster.member(parts.state.member_id).is_some(), "{case}");
             if completed {
                 break;
             }

@@ -33,7 +33,7 @@ where
     F: Future<Output = Result<(), String>> + 'static,
 {
     Client {
-        member_id: running.member.state.member_id,
+        member_id: running.id(),
         task: running.tasks.spawn_local(client(Arc::clone(&running.member.state))),
         installs_snapshot: Rc::clone(&running.installs_snapshot),
     }
@@ -90,7 +90,7 @@ impl Running {
             if member.reads.wait_for_linearizable_read().await.is_ok() {
                 let index = member.raft.log_position().applied;
                 let revision = member.reader.current_revision();
-                observer.checks.borrow_mut().read(member.member_id, sent, index, revision);
+                observer.checks.borrow_mut().read(member.member_id.get(), sent, index, revision);
             }
         });
     }

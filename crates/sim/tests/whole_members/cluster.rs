@@ -97,9 +97,7 @@ impl<'r> Cluster<'r> {
     /// Counts the members that have applied their own removal, and those whose removal another voter has applied.
     fn removals(&self) -> [usize; 2] {
         [
-            self.running()
-                .filter(|running| is_removed(running, running.member.state.member_id))
-                .count(),
+            self.running().filter(|running| is_removed(running, running.id())).count(),
             self.hosts.iter().filter(|host| host.exits_at < u64::MAX).count(),
         ]
     }
@@ -323,7 +321,7 @@ impl<'r> Cluster<'r> {
     }
 
     fn disturb_leader(&mut self, kind: Kind, rng: &mut Rng) {
-        let Some(leader) = self.leader().map(|running| running.member.state.member_id) else {
+        let Some(leader) = self.leader().map(|running| running.id()) else {
             return;
         };
         match kind {
@@ -334,9 +332,7 @@ impl<'r> Cluster<'r> {
                 self.put_large();
             }
             _ => {
-                for running in
-                    self.running().filter(|running| running.member.state.member_id != leader)
-                {
+                for running in self.running().filter(|running| running.id() != leader) {
                     let event = if rng.chance(60) { Event::Down } else { Event::Connected };
                     running.member.state.raft.send(event(leader));
                 }
@@ -484,7 +480,7 @@ impl<'r> Cluster<'r> {
     /// Delivers the remaining events to all watches, checks that none is missing, and ends the watches.
     pub(crate) fn check_watches(&mut self) {
         let leader = &self.leader().expect("the cluster has a leader").member.state;
-        let host_index = leader.member_id as usize - 1;
+        let host_index = leader.member_id.get() as usize - 1;
         let members = leader.cluster.read().members.clone();
         for watch in &mut self.watches {
             if watch.server().is_some_and(|(id, _)| !members.contains_key(&id)) {

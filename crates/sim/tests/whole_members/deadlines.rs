@@ -166,7 +166,7 @@ pub(crate) fn serve(cluster: &mut Cluster<'_>, fault: Fault, rng: &mut Rng) {
     let leader = &cluster.leader().expect("the cluster has a leader").member;
     let term = leader.node().term();
     let members = leader.state.cluster.read().members.clone();
-    let leader = leader.state.member_id;
+    let leader = leader.state.member_id.get();
     let all = members.into_keys().collect::<Vec<_>>();
     let follower = all.iter().copied().find(|id| *id != leader).unwrap_or(leader);
     let faulty = match fault {
@@ -358,7 +358,7 @@ async fn write_and_read(member: Arc<MemberState>, bounds: Bounds, seed: u64) -> 
         if bounds.check("read", member.reads.wait_for_linearizable_read()).await?.is_some() {
             let index = member.raft.log_position().applied;
             let revision = member.reader.current_revision();
-            bounds.observer.checks.borrow_mut().read(member.member_id, sent, index, revision);
+            bounds.observer.checks.borrow_mut().read(member.member_id.get(), sent, index, revision);
         }
         sleep(2 * member.config.heartbeat_interval).await;
     }

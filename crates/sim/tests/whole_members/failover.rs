@@ -36,8 +36,7 @@ pub(crate) fn check(cluster: &mut Cluster<'_>, kills: usize, rng: &mut Rng) {
         cluster.run_until(limit, "no leader is elected", |cluster| cluster.leader().is_some());
         // Followers cannot notice the loss of a leader that they have not heard from yet.
         (0..=cluster.world.latency_steps + rng.below_u64(3)).for_each(|_| cluster.step());
-        let index =
-            cluster.leader().expect("the cluster has a leader").member.state.member_id as usize - 1;
+        let index = cluster.leader().expect("the cluster has a leader").id() as usize - 1;
         clients
             .retain_mut(|client| !has_ended(client) && client.member_id != cluster.hosts[index].id);
         cluster.hosts[index].crash(0, &cluster.world);

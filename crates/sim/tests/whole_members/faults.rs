@@ -83,8 +83,7 @@ fn reads_succeed_with_a_600_ms_round_trip() {
 #[test]
 fn paused_leader_serves_no_stale_read() {
     run(3, ROUND_TRIP_150_MS, 1, |cluster, _| {
-        let leader =
-            |cluster: &Cluster<'_>| cluster.leader().map(|running| running.member.state.member_id);
+        let leader = |cluster: &Cluster<'_>| cluster.leader().map(|running| running.id());
         let old = leader(cluster).unwrap();
         let limit = cluster.world.config.request_timeout();
         let index = old as usize - 1;
@@ -105,7 +104,7 @@ fn leases_survive_a_slow_leader_wal() {
 #[test]
 fn leader_with_a_very_slow_wal_transfers_leadership_without_losing_leases() {
     run(3, LOOPBACK, 1, |cluster, rng| {
-        let leader = |cluster: &Cluster<'_>| cluster.leader().unwrap().member.state.member_id;
+        let leader = |cluster: &Cluster<'_>| cluster.leader().unwrap().id();
         let slow = leader(cluster);
         serve(cluster, Fault::VerySlowLeaderLog, rng);
         assert_ne!(leader(cluster), slow);
@@ -120,7 +119,7 @@ fn lease_renewal_does_not_wait_for_unapplied_entries() {
         cluster.propose_as_root(pb::InternalRaftRequest { lease_grant, ..Default::default() });
         cluster
             .run_until(second, "no lease", |cluster| cluster.world.checks().outcome.responses > 0);
-        let index = cluster.leader().unwrap().member.state.member_id as usize - 1;
+        let index = cluster.leader().unwrap().id() as usize - 1;
         cluster.hosts[index].delays.log = 3 * second;
         cluster.put();
         let is_behind = |cluster: &mut Cluster<'_>| {
@@ -190,7 +189,7 @@ fn leader_stays_if_no_follower_is_healthier() {
     ];
     for (number, inject) in faults.into_iter().enumerate() {
         run(3, ROUND_TRIP_150_MS, 1, |cluster, _| {
-            let leader = cluster.leader().expect("the cluster has a leader").member.state.member_id;
+            let leader = cluster.leader().expect("the cluster has a leader").id();
             let before = term(cluster);
             inject(cluster, [leader, leader % 3 + 1, (leader + 1) % 3 + 1]);
             cluster.put_large();
@@ -244,7 +243,7 @@ fn leader_without_contact_to_a_quorum_does_not_expire_leases() {
         cluster.run_until(limit, "the lease does not near its end", |cluster| {
             cluster.world.checks().overdue(cluster.world.now() + Duration::from_millis(500)) == [7]
         });
-        let leader = cluster.leader().unwrap().member.state.member_id;
+        let leader = cluster.leader().unwrap().id();
         for follower in cluster.hosts.iter_mut().filter(|host| host.id != leader) {
             follower.paused_until = cluster.world.step + 200;
         }

@@ -29,7 +29,7 @@ const KEYS_PER_TXN: usize = 50;
 pub(crate) fn check(cluster: &mut Cluster<'_>, is_revoked: bool, seed: u64) {
     let running = cluster.leader().expect("the cluster has a leader");
     let member = Arc::clone(&running.member.state);
-    cluster.hosts[member.member_id as usize - 1].disk.set_store_volume(VOLUME_BYTES);
+    cluster.hosts[member.member_id.get() as usize - 1].disk.set_store_volume(VOLUME_BYTES);
     let mut client = spawn(running, |member| fill(member, seed));
     cluster.run_until(TTL, "a volume does not fill up", |_| has_ended(&mut client));
     if is_revoked {

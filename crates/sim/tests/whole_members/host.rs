@@ -356,6 +356,11 @@ impl Host {
 }
 
 impl Running {
+    /// The member's id as a number, which is also the id of its host.
+    pub(crate) fn id(&self) -> u64 {
+        self.member.state.member_id.get()
+    }
+
     fn work(&mut self, disk: &SimDisk, delays: &Delays, world: &World) -> Result<(), BoxError> {
         for _ in 0..TURNS_MAX {
             let mut worked = self.tasks_woken.0.swap(false, Ordering::Relaxed);
@@ -373,7 +378,7 @@ impl Running {
                 return Ok(());
             }
         }
-        panic!("a member is in a busy loop: {}", self.member.state.member_id);
+        panic!("a member is in a busy loop: {}", self.id());
     }
 
     /// Gives a thread a turn if it is ready to run. Returns whether it ran.
@@ -419,7 +424,7 @@ impl Running {
 
     /// Checks the entries applied in the last turn against the other members.
     fn check(&mut self, thread: Thread, world: &World) -> Result<(), BoxError> {
-        let id = self.member.state.member_id;
+        let id = self.id();
         let journal = self.member.take_journal();
         let is_sampled_index =
             journal.entries.last().is_some_and(|(last, ..)| last.index.is_multiple_of(8));

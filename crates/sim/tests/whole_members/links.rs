@@ -110,7 +110,7 @@ impl Running {
                 Sent::Call(call) => calls.push(*call),
                 Sent::Probe(to) => {
                     let response_step = world.step + 2 * world.latency_steps;
-                    world.probes.push((response_step, self.member.state.member_id, to));
+                    world.probes.push((response_step, self.id(), to));
                 }
             }
         }

@@ -109,11 +109,10 @@ impl Cluster<'_> {
 
     /// The remedy for [`Recovery::QuorumLost`]: continues with the most advanced member alone.
     pub(crate) fn force_most_advanced(&mut self) {
-        let voters =
-            self.running().filter(|running| is_voter(running, running.member.state.member_id));
+        let voters = self.running().filter(|running| is_voter(running, running.id()));
         let survivor =
             voters.max_by_key(|running| running.member.applied()).expect("a voter is left");
-        let id = survivor.member.state.member_id;
+        let id = survivor.id();
         let applied = survivor.member.applied();
         let revision = survivor.member.state.reader.current_revision();
         let commit = survivor.member.state.raft.log_position().commit;
@@ -181,7 +180,7 @@ impl Cluster<'_> {
     pub(crate) fn check_last_reads(&mut self) {
         let leader = &self.leader().expect("the cluster has a leader").member.state;
         let last =
-            leader.cluster.members().into_iter().rfind(|member| member.id != leader.member_id);
+            leader.cluster.members().into_iter().rfind(|member| !member.has_id(leader.member_id));
         let Some(host_index) = last.map(|member| member.id as usize - 1) else { return };
         self.hosts[host_index].delays.log =
             self.world.round_trip() + self.world.config.heartbeat_interval;
@@ -213,8 +212,7 @@ impl Cluster<'_> {
             voters.iter().any(|id| host(id).exited_unnoticed)
                 && remaining.count() <= voters.len() / 2
         };
-        let voters =
-            || self.running().filter(|running| is_voter(running, running.member.state.member_id));
+        let voters = || self.running().filter(|running| is_voter(running, running.id()));
         voters().next().is_some() && voters().all(is_stranded)
     }
 

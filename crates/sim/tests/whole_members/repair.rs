@@ -18,9 +18,9 @@ use crate::snapshots::{self, Body};
 /// has acknowledged, or may be far ahead. The machine may crash during the repair.
 pub(crate) fn replace_store(cluster: &mut Cluster<'_>, host_index: usize, rng: &mut Rng) {
     let Some(running) = &cluster.hosts[host_index].running else { return };
-    let id = running.member.state.member_id;
+    let id = running.id();
     let commit = running.member.node().commit();
-    let views = cluster.running().filter(|other| other.member.state.member_id != id);
+    let views = cluster.running().filter(|other| other.id() != id);
     let views: Vec<_> = views.map(|other| other.member.state.store.view()).collect();
     let is_one_of_several_voters = |conf_state: &etched_proto::raftpb::ConfState| {
         conf_state.voters.contains(&id) && conf_state.voters.len() > 1

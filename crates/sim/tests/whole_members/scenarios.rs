@@ -49,7 +49,7 @@ fn sole_voter_sends_nothing_to_its_learner_before_persisting_its_term() {
 fn force_new_cluster_recovers_a_two_member_cluster_that_removed_its_leader() {
     let test = |cluster: &mut Cluster<'_>, _: &mut Rng| {
         cluster.write();
-        let node_id = cluster.leader().unwrap().member.state.member_id;
+        let node_id = cluster.leader().unwrap().id();
         let host_index = node_id as usize - 1;
         let id = cluster.world.next_request(1);
         let kind = ConfChangeKind::RemoveNode;
@@ -75,7 +75,7 @@ fn force_new_cluster_recovers_a_two_member_cluster_that_removed_its_leader() {
 #[test]
 fn two_member_cluster_survives_a_leader_crash_during_follower_removal() {
     run(2, ROUND_TRIP_150_MS, 1, |cluster, _| {
-        let leader = cluster.leader().unwrap().member.state.member_id;
+        let leader = cluster.leader().unwrap().id();
         let host_index = leader as usize - 1;
         let index = cluster.leader().unwrap().member.node().last_index() + 1;
         let id = cluster.world.next_request(1);
@@ -101,7 +101,7 @@ fn two_member_cluster_survives_a_leader_crash_during_follower_removal() {
 #[test]
 fn no_entry_is_applied_twice_if_a_snapshot_is_newer_than_its_message() {
     let test = |cluster: &mut Cluster<'_>, _: &mut Rng| {
-        let follower = cluster.leader().unwrap().member.state.member_id as usize % 3;
+        let follower = cluster.leader().unwrap().id() as usize % 3;
         cluster.hosts[follower].crash(KILL, &cluster.world);
         (0..30).for_each(|_| cluster.write());
         cluster.run_for(cluster.world.config.request_timeout());
@@ -121,7 +121,7 @@ fn no_entry_is_applied_twice_if_a_snapshot_is_newer_than_its_message() {
 fn store_repair_keeps_an_acknowledged_entry_that_the_donor_lacks() {
     run(3, ROUND_TRIP_150_MS, 1, |cluster, rng| {
         cluster.run_for(cluster.world.config.election_timeout);
-        let leader = cluster.leader().unwrap().member.state.member_id as usize - 1;
+        let leader = cluster.leader().unwrap().id() as usize - 1;
         let [repaired, donor] = [1, 2].map(|step| (leader + step) % 3);
         cluster.hosts[donor].paused_until = u64::MAX;
         cluster.write();

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use etched_proto::MemberId;
 use etched_proto::raftpb::{Entry, Message, MessageType, Snapshot, SnapshotMetadata};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -143,7 +144,7 @@ impl Member {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut config = Config {
-            id,
+            id: MemberId::new(id).unwrap(),
             cluster_id: CLUSTER,
             urls: vec![format!("http://{address}")],
             version: "3.7.1",

@@ -162,7 +162,7 @@ impl Maintenance for MaintenanceService {
             return Err(Error::BadLeaderTransferee.into());
         }
         let timeout = self.member.config.request_timeout();
-        if request.target_id != self.member.member_id
+        if request.target_id != self.member.member_id.get()
             && !peers::transfer_leadership(&self.member, request.target_id, timeout).await
         {
             return Err(Error::TimeoutLeaderTransfer.into());

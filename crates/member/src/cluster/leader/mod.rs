@@ -170,7 +170,7 @@ async fn leader_other_than(
             changed.await;
             continue;
         };
-        let member = cluster.read().members.get(&id.get()).cloned();
+        let member = cluster.read().member(id).cloned();
         match member {
             Some(leader) => return leader,
             // This member has not applied the entry that adds the leader yet.

@@ -32,7 +32,7 @@ pub struct LogPosition {
 
 pub struct RaftHandle {
     cluster_id: u64,
-    member_id: u64,
+    member_id: MemberId,
     pub(crate) inbox: Inbox<Event>,
     /// One for each network thread.
     pub(crate) mailboxes: Vec<Arc<Mailbox>>,
@@ -56,7 +56,7 @@ pub struct RaftHandle {
 impl RaftHandle {
     pub(crate) fn new(
         cluster_id: u64,
-        member_id: u64,
+        member_id: MemberId,
         network_threads: usize,
         ids: IdGenerator,
         replayed: u64,
@@ -96,19 +96,19 @@ impl RaftHandle {
     }
 
     pub fn is_leader(&self) -> bool {
-        self.leader() == MemberId::new(self.member_id)
+        self.leader() == Some(self.member_id)
     }
 
     /// Whether this member knows a leader, and that leader is another member.
     pub fn is_following(&self) -> bool {
-        self.leader().is_some_and(|leader| leader.get() != self.member_id)
+        self.leader().is_some_and(|leader| leader != self.member_id)
     }
 
     /// The header of a response at `revision`.
     pub fn header(&self, revision: i64) -> ResponseHeader {
         ResponseHeader {
             cluster_id: self.cluster_id,
-            member_id: self.member_id,
+            member_id: self.member_id.get(),
             revision,
             raft_term: self.status.term.load(Ordering::Relaxed),
         }
@@ -176,8 +176,7 @@ impl RaftHandle {
 
     /// Updates [`Self::is_learner`] after a change of the members.
     pub(crate) fn update_is_learner(&self, cluster: &Cluster) {
-        let is_learner =
-            cluster.members.get(&self.member_id).is_some_and(|member| member.is_learner);
+        let is_learner = cluster.member(self.member_id).is_some_and(|member| member.is_learner);
         self.status.is_learner.store(is_learner, Ordering::Relaxed);
     }
 

@@ -8,6 +8,7 @@ use std::io;
 use std::path::Path;
 
 use etched_datadir::error::StartError;
+use etched_proto::MemberId;
 use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
 
 use crate::repair::evidence::history::LogHistory;
@@ -54,13 +55,19 @@ impl LostEntries {
 }
 
 /// Writes the marker file to the WAL directory `dir`, and returns the error message with which the member stops.
-pub(crate) fn record(disk: &impl Disk, dir: &Path, member: u64, commit: u64, last: u64) -> String {
+pub(crate) fn record(
+    disk: &impl Disk,
+    dir: &Path,
+    member: MemberId,
+    commit: u64,
+    last: u64,
+) -> String {
     if let Err(error) = (LostEntries { index: commit, witness: None }).write(disk, dir) {
         tracing::error!(error = %error, "cannot record the loss of entries; do not start this member again");
     }
     let error_text = format!("{MARKER_PREFIX}{commit}, but its raft log ends at {last}");
     tracing::error!(error = error_text, "this member has an older copy of its data");
-    format!("{error_text}. {}", advice(member, None))
+    format!("{error_text}. {}", advice(member.get(), None))
 }
 
 /// Returns whether the WAL directory `dir` contains the marker file for lost entries.

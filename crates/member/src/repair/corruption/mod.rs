@@ -356,7 +356,7 @@ mod tests {
             // The alarm is in the log before this request.
             let refused = put(&member, "k", b"v").await;
             assert!(matches!(refused, Err(Error::Corrupt)), "{refused:?}");
-            let alarm = (member.member_id, AlarmType::Corrupt as i32);
+            let alarm = (member.member_id.get(), AlarmType::Corrupt as i32);
             assert!(member.cluster.read().alarms.contains(&alarm));
         });
         let member = testing::start_as(&disk, testing::config()).expect("the member starts").state;

@@ -120,7 +120,7 @@ pub(super) async fn fetch_all(member: &MemberState, revision: i64) -> Vec<PeerRe
     let members: Vec<Member> = member.cluster.read().members.values().cloned().collect();
     let mut results = Vec::new();
     for Member { id, peer_urls: urls, .. } in members {
-        if id == member.member_id || urls.is_empty() {
+        if id == member.member_id.get() || urls.is_empty() {
             continue;
         }
         let client = match member.lifecycle.is_published() {

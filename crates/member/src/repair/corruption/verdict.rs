@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use etched_mvcc::KvHash;
+use etched_proto::MemberId;
 
 use super::peer_hashes::{PeerHash, PeerHashError, PeerResult};
 
@@ -15,7 +16,7 @@ use super::peer_hashes::{PeerHash, PeerHashError, PeerResult};
 /// a read index.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LocalHashes {
-    pub(super) id: u64,
+    pub(super) id: MemberId,
     pub(super) first: KvHash,
     pub(super) second: KvHash,
     /// Whether a key existed at the revision of `first`.
@@ -44,7 +45,7 @@ pub(super) fn find_corrupt_member(local: &LocalHashes, results: &[PeerResult]) -
             "hash-2" = second.hash,
             "found hash mismatch"
         );
-        corrupt_id = Some(local.id);
+        corrupt_id = Some(local.id.get());
     }
     for PeerResult { id, response, .. } in results {
         let Ok(peer_hash) = response else { continue };
@@ -154,8 +155,8 @@ pub(super) enum Comparison {
 
 /// Compares the leader's hash of a compaction with the responses of the other members. `hash` comes from
 /// [`Reader::compaction_hashes`](etched_mvcc::Reader::compaction_hashes).
-pub(super) fn compare(leader: u64, hash: &KvHash, results: &[PeerResult]) -> Comparison {
-    let mut by_hash = BTreeMap::from([(hash.hash, vec![leader])]);
+pub(super) fn compare(leader: MemberId, hash: &KvHash, results: &[PeerResult]) -> Comparison {
+    let mut by_hash = BTreeMap::from([(hash.hash, vec![leader.get()])]);
     let mut checked = 0;
     let mut has_begun = true;
     for PeerResult { id, response, .. } in results {
@@ -194,7 +195,7 @@ pub(super) fn compare(leader: u64, hash: &KvHash, results: &[PeerResult]) -> Com
 
 /// Returns the members whose hash differs from the majority's, or the single id 0 if there is no majority.
 fn minority_members(
-    leader: u64,
+    leader: MemberId,
     hash: &KvHash,
     mut by_hash: BTreeMap<u32, Vec<u64>>,
     members: usize,
@@ -235,12 +236,16 @@ mod tests {
 
     const LEADER: u64 = 1;
 
+    fn leader() -> MemberId {
+        MemberId::new(LEADER).unwrap()
+    }
+
     fn hash(hash: u32) -> KvHash {
         KvHash { hash, compact_revision: 5, revision: 9 }
     }
 
     fn own() -> LocalHashes {
-        LocalHashes { id: LEADER, first: hash(1), second: hash(1), comparable: true }
+        LocalHashes { id: leader(), first: hash(1), second: hash(1), comparable: true }
     }
 
     fn result(id: u64, response: Result<(u32, i64, i64), PeerHashError>) -> PeerResult {
@@ -338,7 +343,7 @@ mod tests {
             ),
             ("no peers", vec![], Comparison::Consistent),
         ] {
-            assert_eq!(compare(LEADER, &hash(1), &responses), expected, "{case}");
+            assert_eq!(compare(leader(), &hash(1), &responses), expected, "{case}");
         }
     }
 }

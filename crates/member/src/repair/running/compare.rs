@@ -134,7 +134,7 @@ impl Comparison {
             let to = member.repair.hashes.lock().last();
             unsupported.retain(|_, since| clock::since(*since) < UNSUPPORTED_TTL);
             let is_known = |id: &u64| {
-                *id == member.member_id
+                *id == member.member_id.get()
                     || self.seen_peers.borrow().contains(id)
                     || unsupported.contains_key(id)
             };
@@ -168,7 +168,7 @@ impl Comparison {
             to,
         };
         let endpoint = (ROLLING_HASH, member.config.election_timeout + CATCH_UP_TIMEOUT);
-        let mut hashes = vec![(member.member_id, Hashed { hash: own, nonce: None })];
+        let mut hashes = vec![(member.member_id.get(), Hashed { hash: own, nonce: None })];
         for (id, response) in self
             .request_hashes::<RollingHash>(|id| !unsupported.contains_key(&id), endpoint, &request)
             .await
@@ -231,7 +231,7 @@ impl Comparison {
         let caller = state.identity.as_caller();
         let history = Some(state.identity.history());
         let request = StoreHashRequest { caller, history, revision: own.revision };
-        let mut votes = vec![self.vote(state.member_id, None, own.hash)];
+        let mut votes = vec![self.vote(state.member_id.get(), None, own.hash)];
         for (id, response) in self
             .request_hashes::<StoreHash>(
                 |id| seen.contains(&id),
@@ -307,7 +307,7 @@ impl Comparison {
     ) -> Vec<(u64, Result<Hashed<T>, CallError>)> {
         let state = &self.member;
         let mut members = self.member.cluster.members();
-        members.retain(|member| member.id != state.member_id && should_ask(member.id));
+        members.retain(|member| !member.has_id(state.member_id) && should_ask(member.id));
         let requests = members.iter().map(|member| async {
             (
                 member.id,

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use etched_audit::{Origin, Outcome};
 use etched_datadir::rows;
+use etched_proto::MemberId;
 use etched_proto::etcdserverpb::AlarmType;
 use tokio::sync::mpsc;
 
@@ -90,7 +91,7 @@ async fn check_sender(
 ) -> Result<(), Refusal> {
     let id = request.caller.member_id;
     let urls = state.cluster.read().members.get(&id).map(|member| member.peer_urls.clone());
-    let urls = urls.filter(|_| id != state.member_id).ok_or(Refusal::NoMember(id))?;
+    let urls = urls.filter(|_| id != state.member_id.get()).ok_or(Refusal::NoMember(id))?;
     if sender::check_ticket(state, &urls, request.ticket).await?.damage.is_none() {
         return Err(Refusal::OtherProcess(urls.join(",")));
     }
@@ -104,8 +105,8 @@ async fn check_sender(
 /// data a second vote in hash comparisons.
 pub(super) fn check_no_corrupt_alarm(
     cluster: &SharedCluster,
-    member_id: u64,
+    member_id: MemberId,
 ) -> Result<(), Refusal> {
     let has_alarm = |id| cluster.read().alarms.contains(&(id, AlarmType::Corrupt as i32));
-    if has_alarm(0) || has_alarm(member_id) { Err(Refusal::Corrupt) } else { Ok(()) }
+    if has_alarm(0) || has_alarm(member_id.get()) { Err(Refusal::Corrupt) } else { Ok(()) }
 }

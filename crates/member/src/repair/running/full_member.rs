@@ -80,7 +80,7 @@ async fn disarm_own_alarm(member: &MemberState, survey: &Survey) -> bool {
     if !member.config.has(Gate::AutoDisarm) {
         return true;
     }
-    let member_id = member.member_id;
+    let member_id = member.member_id.get();
     let alarm = AlarmType::Nospace as i32;
     let request = AlarmRequest { action: AlarmAction::Deactivate as i32, member_id, alarm };
     let outcome = member.proposals.submit_as_server(RequestKind::Alarm, &request.encode_to_vec());

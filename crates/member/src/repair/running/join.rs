@@ -51,7 +51,7 @@ pub(super) async fn admit(state: &MemberState, request: JoinRequest) -> Result<J
     check_members(state, &request, &members, old)?;
     check_removals(&state.repair, &request, &urls, &members, replaced.time)?;
     if let Some(old) = old {
-        assert_ne!(old.id, state.member_id, "a running member is never replaced");
+        assert_ne!(old.id, state.member_id.get(), "a running member is never replaced");
         tracing::warn!("removed-member-id" = %format!("{:x}", old.id), name = request.name, "replacing a member that has lost its data");
         let context = serde_json::to_vec(&replaced).expect("numbers always serialize");
         member_changes::remove_with_context(state, old.id, context.into()).await?;
@@ -111,7 +111,7 @@ fn check_members(
         return Err(Refusal::OtherUrls { id: *id, name: name.clone(), urls: peer_urls.join(",") });
     }
     if let Some(old) =
-        old.filter(|old| old.id == state.member_id || state.peers.active_since(old.id).is_some())
+        old.filter(|old| old.has_id(state.member_id) || state.peers.active_since(old.id).is_some())
     {
         return Err(Refusal::StillConnected(old.id));
     }

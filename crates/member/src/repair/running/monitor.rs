@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use etched_apply::error::Error;
 use etched_apply::fatal::Fatal;
+use etched_proto::MemberId;
 use etched_wal::disk::Disk;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
@@ -63,7 +64,7 @@ async fn maintain_peers_file<D: Disk>(member: &MemberState, files: &RepairFiles<
         }
         writing = None;
         // A learner that replays the log passes through old configurations that do not include it.
-        let is_member = member.cluster.read().members.contains_key(&member.member_id);
+        let is_member = member.cluster.read().member(member.member_id).is_some();
         let was_always_alone = saved.is_none()
             && member.config.initial_cluster.len() < 2
             && member.cluster.read().members.len() == 1;
@@ -93,7 +94,7 @@ fn current_peers(member: &MemberState) -> PeersFile {
     let history = member.identity.history().to_persistent();
     PeersFile {
         cluster_id: member.cluster_id,
-        member_id: member.member_id,
+        member_id: member.member_id.get(),
         members,
         history,
         wal_dir: member.config.wal_dir.clone(),
@@ -194,8 +195,8 @@ pub(super) async fn learn_from_peers(member: &MemberState) -> Result<(), Error> 
     Ok(())
 }
 
-pub(crate) fn remote_peer_urls(cluster: &SharedCluster, member_id: u64) -> Vec<Vec<String>> {
-    let others = cluster.members().into_iter().filter(|member| member.id != member_id);
+pub(crate) fn remote_peer_urls(cluster: &SharedCluster, member_id: MemberId) -> Vec<Vec<String>> {
+    let others = cluster.members().into_iter().filter(|member| !member.has_id(member_id));
     others.map(|member| member.peer_urls).collect()
 }
 

@@ -106,9 +106,8 @@ pub(crate) async fn run(state: Arc<MemberState>, mut stop: watch::Receiver<bool>
         state.repair.promotes_itself.store(true, Ordering::Relaxed);
         let mut voters = state.cluster.members();
         voters.retain(|member| !member.is_learner);
-        voters.sort_by_key(|member| {
-            state.raft.leader().is_none_or(|leader| leader.get() != member.id)
-        });
+        voters
+            .sort_by_key(|member| state.raft.leader().is_none_or(|leader| !member.has_id(leader)));
         let mut refusals = Vec::new();
         for voter in &voters {
             let client = state.identity.client_for(voter.id);

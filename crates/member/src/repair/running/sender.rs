@@ -31,7 +31,7 @@ pub(super) async fn check_ticket(
     ticket: Option<Ticket>,
 ) -> Result<Standby, Refusal> {
     let local_urls =
-        member.cluster.read().members.get(&member.member_id).map(|local| local.peer_urls.clone());
+        member.cluster.read().member(member.member_id).map(|local| local.peer_urls.clone());
     let digest = ticket.map(|ticket| ticket.digest(&local_urls.unwrap_or_default()));
     match fetch_status(&member.config, &member.peers, urls).await? {
         Status::Standby(standby) if standby.digest == digest => Ok(standby),

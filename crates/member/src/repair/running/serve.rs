@@ -108,7 +108,7 @@ async fn status(state: &MemberState, request: StatusRequest) -> Status {
     let removals = repair.removals.lock().clone();
     Status::Running(ClusterView {
         cluster_id: state.cluster_id,
-        member_id: state.member_id,
+        member_id: state.member_id.get(),
         members,
         is_leader: state.raft.is_leader(),
         has_leader: state.raft.leader().is_some() && state.lifecycle.is_published(),

@@ -248,7 +248,7 @@ pub fn can_enter_standby<D: Disk>(
 /// volume was missing, in which case it rejoins the cluster.
 pub(crate) async fn was_replaced(member: &MemberState) -> bool {
     let local_urls =
-        member.cluster.read().members.get(&member.member_id).map(|local| local.peer_urls.clone());
+        member.cluster.read().member(member.member_id).map(|local| local.peer_urls.clone());
     let Some(urls) = local_urls.filter(|_| member.config.has(Gate::AutoJoin)) else { return false };
     let survey = monitor::survey_peers(
         &member.config,
@@ -268,7 +268,7 @@ pub(crate) async fn was_replaced(member: &MemberState) -> bool {
 pub(crate) async fn refuse_foreign_removal(member: &MemberState) -> Result<(), StartError> {
     let id = member.member_id;
     let history = member.identity.history();
-    let local_urls = member.cluster.read().members.get(&id).map(|local| local.peer_urls.clone());
+    let local_urls = member.cluster.read().member(id).map(|local| local.peer_urls.clone());
     let Some(urls) = local_urls.filter(|_| history.began_with_restore()) else { return Ok(()) };
     let survey = monitor::survey_peers(
         &member.config,

@@ -264,7 +264,7 @@ mod tests {
             testing::start_as(&disk, with_others.clone()).expect("the first start succeeds");
         assert_eq!(parts.state.cluster.read().members.len(), 3);
         assert!(!parts.state.lifecycle.is_published(), "without the others there is no leader");
-        let local_id = parts.state.member_id;
+        let local_id = parts.state.member_id.get();
         drop(parts);
         // `--force-new-cluster` makes this member the only one.
         let forced = Config { force_new_cluster: true, ..with_others };

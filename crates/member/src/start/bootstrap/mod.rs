@@ -25,6 +25,7 @@ use etched_datadir::error::StartError;
 use etched_datadir::load::LoadedStore;
 use etched_datadir::paths::Paths;
 use etched_metrics::Metrics;
+use etched_proto::MemberId;
 use etched_proto::etcdserverpb::Metadata;
 use etched_proto::raftpb::ConfState;
 use etched_storage::{Applied, OpenedState};
@@ -48,7 +49,6 @@ use crate::raft::log::Log;
 use crate::repair::corruption::PEER_HASHES_MAX;
 use crate::repair::evidence::files::{PeersFile, RepairFiles};
 use crate::repair::evidence::history::{EMPTY_ORIGIN, FIRST_TERM};
-use crate::repair::evidence::protocol::Caller;
 use crate::repair::evidence::repair_state::RepairState;
 use crate::repair::evidence::ticket::JoinSecret;
 use crate::spans::Tracer;
@@ -182,6 +182,10 @@ pub fn boot<D: Disk>(
         false => Vec::new(),
     };
     refuse_removed(&log, &cluster)?;
+    let member_id = MemberId::new(log.member_id).ok_or_else(|| {
+        let dir = paths.wal.display();
+        StartError::Bootstrap(format!("the write-ahead log in {dir} has the invalid member ID 0"))
+    })?;
     let first_rows = users.init_revision();
     for attachment in attachments {
         // Ignore the error: if the record's lease no longer exists, the key simply has no lease.
@@ -207,7 +211,7 @@ pub fn boot<D: Disk>(
         cluster: Arc::new(RwLock::new(cluster)),
     };
     let file_sizes = FileSizes::new(storage.sizes()?);
-    let OpenLog { cluster_id, member_id, .. } = log;
+    let cluster_id = log.cluster_id;
     let boot = match seed {
         Some(_) => unix_time.as_nanos() as u64,
         None => getrandom::u64().expect("the OS random source is available"),
@@ -219,9 +223,8 @@ pub fn boot<D: Disk>(
     let mut network_result = Ok(());
     let raft_log = Log::new(Writer::new(log.wal, log.start.hard_state), |checkpoint_log| {
         Arc::new_cyclic(|member| {
-            let network = links
-                .open(&config, Caller { cluster_id, member_id }, member)
-                .unwrap_or_else(|error| {
+            let network =
+                links.open(&config, cluster_id, member_id, member).unwrap_or_else(|error| {
                     network_result = Err(error);
                     Box::new(NoNetwork)
                 });
@@ -700,6 +703,18 @@ mod tests {
             assert!(error.contains("permanently removed"), "{error}");
             assert!(error.contains("etchedutl recover"), "{error}");
         }
+    }
+
+    #[test]
+    fn wal_without_a_member_id_fails_the_start() {
+        let disk = SimDisk::new();
+        let dir = Path::new("/data/member/wal");
+        disk.create_dir(Path::new("/data/member/snap")).expect("the disk works");
+        let metadata = Metadata { node_id: None, cluster_id: Some(2) }.encode_to_vec();
+        let wal = Wal::create(disk.clone(), dir, &metadata, &etched_wal::Options::default());
+        wal.expect("the WAL is created").close().expect("the disk works");
+        let error = start_as(&disk, config()).err().expect("raft needs an ID");
+        assert!(error.contains("invalid member ID 0"), "{error}");
     }
 
     #[test]

@@ -107,7 +107,7 @@ async fn survey(state: &MemberState) -> OtherVoters {
     }
     let members = state.cluster.members();
     let voters = || members.iter().filter(|member| !member.is_learner);
-    let others = voters().filter(|voter| voter.id != state.member_id);
+    let others = voters().filter(|voter| !voter.has_id(state.member_id));
     let states = join_all(others.map(|voter| {
         probe::ask(&state.config, &state.identity, &state.peers.client, voter, &members)
     }))

@@ -59,7 +59,7 @@ fn append(
     positions: Range<usize>,
     committed: usize,
 ) -> raftpb::Message {
-    let to = member.state.member_id;
+    let to = member.state.member_id.get();
     let index = MEMBERS + positions.start as u64;
     let entry = |(index, data): (u64, &Bytes)| raftpb::Entry {
         term: Some(TERM),

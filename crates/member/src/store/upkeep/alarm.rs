@@ -77,7 +77,7 @@ pub(crate) async fn run(
     let was_own = on_thread(threads, &paths, |paths| paths.own_alarm().exists()).await;
     let mut has_marker = was_own.unwrap_or_default();
     // A crash, or the full disk itself, may have prevented the marker file from being written.
-    let is_active = || proposer.cluster().alarms.contains(&(proposer.member_id(), NOSPACE));
+    let is_active = || proposer.cluster().alarms.contains(&(proposer.member_id().get(), NOSPACE));
     if has_marker
         || is_active()
             && on_thread(threads, store, |store| disk_has_space(store)).await == Some(false)
@@ -162,7 +162,7 @@ async fn disarm_own(
     {
         tracing::info!("quota and disk have space again; disarming NOSPACE");
         countdown.disarmed_at_bytes = Some(store.live_bytes());
-        proposer.disarm_nospace(proposer.member_id());
+        proposer.disarm_nospace(proposer.member_id().get());
     }
 }
 

@@ -60,7 +60,7 @@ fn start(disk: &SimDisk) -> Result<SteppedMember, Error> {
 fn replicate_up_to(member: &mut SteppedMember, leader: &Leader, last: u64) -> Result<(), Error> {
     match member.applied() {
         applied if applied < last => {
-            member.receive(leader.append(member.state.member_id, applied, last, last))
+            member.receive(leader.append(member.state.member_id.get(), applied, last, last))
         }
         _ => Ok(()),
     }

@@ -169,7 +169,7 @@ impl Follower {
     pub(super) fn follow(&mut self, leader: &Leader, last: u64) {
         loop {
             let index = self.applied();
-            let id = self.member().state.member_id;
+            let id = self.member().state.member_id.get();
             if index >= last {
                 return;
             }
@@ -262,7 +262,7 @@ impl Follower {
         while self.applied() < mark.index {
             let disk = self.disk.clone();
             let received_snapshots = ReceivedSnapshots::default();
-            let message = leader.announce(self.member().state.member_id, mark);
+            let message = leader.announce(self.member().state.member_id.get(), mark);
             let survived = self.survives(|member| {
                 received::take(&disk, &received_snapshots, mark, body)?;
                 member.receive(message)

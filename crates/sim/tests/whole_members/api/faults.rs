@@ -197,7 +197,7 @@ async fn stop(machine: &Machine, until: Instant) {
 
 async fn move_leader(world: &Rc<World>, to: &Machine, rng: &mut Rng) {
     let Some(leader) = world.machines.iter().position(Machine::is_leader) else { return };
-    let Some(target_id) = to.api().map(|api| api.member.member_id) else { return };
+    let Some(target_id) = to.api().map(|api| api.member.member_id.get()) else { return };
     let client = Client::at(world, ROOT, leader, rng);
     let _ = client.call::<()>(&rpc::MOVE_LEADER, &pb::MoveLeaderRequest { target_id }).await;
 }

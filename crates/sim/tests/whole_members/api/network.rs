@@ -266,7 +266,7 @@ impl Wires {
         let local = &from.state;
         let local_url = &from.state.config.advertise_peer_urls[0];
         for member in
-            local.cluster.members().into_iter().filter(|member| member.id != local.member_id)
+            local.cluster.members().into_iter().filter(|member| !member.has_id(local.member_id))
         {
             let url = &member.peer_urls[0];
             if self.is_cut(local_url, url) || self.is_cut(url, local_url) {
@@ -286,23 +286,26 @@ impl Wires {
                 let header = from.identity.history_header().unwrap_or_default();
                 peers::accepts_history(
                     to,
-                    from.member_id,
+                    from.member_id.get(),
                     &header,
                     &from.config.advertise_peer_urls[0],
                 )
             };
-            if to.state.cluster.read().removed.contains(&local.member_id) {
+            if to.state.cluster.read().removed.contains(&local.member_id.get()) {
                 local.lifecycle.stop_as_removed();
             } else if local.peers.active_since(member.id).is_none()
                 && accepts(&to.state, local)
                 && accepts(local, &to.state)
-                && to.state.member_id == member.id
+                && member.has_id(to.state.member_id)
             {
                 from.streams
                     .open
                     .lock()
                     .insert(member.id, (member.peer_urls[0].clone(), clock::now()));
-                to.streams.open.lock().insert(local.member_id, (local_url.clone(), clock::now()));
+                to.streams
+                    .open
+                    .lock()
+                    .insert(local.member_id.get(), (local_url.clone(), clock::now()));
             }
         }
     }
@@ -386,7 +389,7 @@ impl Wires {
             Listener::Standby(_) => return None,
             Listener::Member(peer) => {
                 let socket = peer.port.connect(route)?;
-                let responder = peer.state.member_id;
+                let responder = peer.state.member_id.get();
                 drop(peer);
                 let mut response = tokio::select! {
                     response = http1::exchange(socket, request, false) => response?,

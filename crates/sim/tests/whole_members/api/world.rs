@@ -96,7 +96,7 @@ impl World {
         self.machines.iter().map(Machine::api).all(|api| {
             api.as_ref().map(|api| &api.member).is_some_and(|member| {
                 member.lifecycle.phase() == Phase::Serving
-                    && member.raft.leader().is_some_and(|id| id.get() == leader)
+                    && member.raft.leader() == Some(leader)
                     && member.raft.log_position().applied >= index
             })
         })

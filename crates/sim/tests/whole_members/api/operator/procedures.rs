@@ -156,7 +156,7 @@ pub(super) async fn remove_leader_of_two(site: &mut Site, order: &[usize]) {
     let first_leads = site.member(pair[0]).await.raft.is_leader();
     let [leader, survivor] = if first_leads { [pair[0], pair[1]] } else { [pair[1], pair[0]] };
     let member = site.member(leader).await;
-    let node_id = member.member_id;
+    let node_id = member.member_id.get();
     let kind = ConfChangeKind::RemoveNode;
     let change = ConfChange { id: member.raft.next_id(), kind, node_id, context: Bytes::new() };
     let (sender, _response) = oneshot::channel();

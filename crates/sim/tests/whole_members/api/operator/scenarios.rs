@@ -98,7 +98,7 @@ async fn join_past_empty_peer(site: &mut Site) {
 
 /// A rolling restore begins with a member that was replaced.
 async fn restore_replaced_member(site: &mut Site) {
-    let original = site.member(0).await.member_id;
+    let original = site.member(0).await.member_id.get();
     procedures::lose_one_volume(site, 0, 1).await;
     assert_ne!(id_at(&*site.member(1).await, 0), Some(original), "m0 was not replaced");
     let backup = restores::save(site).await;
@@ -107,7 +107,7 @@ async fn restore_replaced_member(site: &mut Site) {
     site.machines[0].disk = volumes[0].clone();
     restores::expect_not_to_join(site, 0).await;
     restores::replace_volumes(site, &volumes, &ORDER[1..], Restart::Rolling).await;
-    assert_eq!(site.member(0).await.member_id, original);
+    assert_eq!(site.member(0).await.member_id.get(), original);
 }
 
 /// An old member undoes a repeated restore, and a new token helps.
@@ -130,7 +130,8 @@ async fn repeat_restore(site: &mut Site) {
     let meets_old = |index: &usize| {
         let Some((restored, old)) = site.running(*index).zip(site.running(2)) else { return false };
         leaders.borrow_mut().extend(restored.raft.is_leader().then_some(*index));
-        !leaders.borrow().contains(index) && old.peers.active_since(restored.member_id).is_some()
+        !leaders.borrow().contains(index)
+            && old.peers.active_since(restored.member_id.get()).is_some()
     };
     match site.soon(async || (0..2).filter(meets_old).last()).await {
         Some(follower) => site.stop(&[1 - follower]).await,
