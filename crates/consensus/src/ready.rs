@@ -16,6 +16,7 @@
 //! sends them even for a sole voter whose new term is not on disk yet, although that voter could lead the same term
 //! again after a crash.
 
+use etched_proto::MemberId;
 use etched_wal::disk::Disk;
 use etched_wal::{Entry, SnapshotMark};
 use raft::Ready;
@@ -53,7 +54,8 @@ impl Node {
         if output.append.is_none() && self.commits.is_due(self.hard_state.commit) {
             output.append = Some(self.issue_append(None, Vec::new(), false, false));
         }
-        output.snapshots_wanted = self.raw.mut_store().take_snapshot_requests();
+        let requests = self.raw.mut_store().take_snapshot_requests();
+        output.snapshots_wanted = requests.into_iter().filter_map(MemberId::new).collect();
         // Close any windows that are now full. No responses have arrived since the previous `adjust`, so none can open.
         self.flow.adjust(self.raw.raft.raft_log.last_index(), self.raw.raft.mut_prs());
         self.after_step();
@@ -159,8 +161,10 @@ impl Node {
 
     fn take_ready(&mut self, ready: &mut Ready, output: &mut Output) {
         if let Some(soft) = ready.ss() {
-            output.soft_state =
-                Some(SoftState { leader: soft.leader_id, role: role(soft.raft_state) });
+            output.soft_state = Some(SoftState {
+                leader: MemberId::new(soft.leader_id),
+                role: role(soft.raft_state),
+            });
         }
         if let Some(state) = ready.hs() {
             let before = self.hard_state;

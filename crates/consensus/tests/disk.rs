@@ -342,7 +342,7 @@ fn leader_with_a_hanging_disk_steps_down_if_the_transfer_fails() {
         assert_eq!(filter_by_type(&sent, MessageType::MsgHeartbeat), []);
     }
     let last = group.at(1).soft_states.last().unwrap();
-    assert_eq!((last.role, last.leader), (Role::Follower, 0));
+    assert_eq!((last.role, last.leader), (Role::Follower, None));
 }
 
 #[test]

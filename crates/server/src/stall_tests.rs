@@ -340,7 +340,7 @@ fn checkpointed_lease_ttl_is_not_reset_by_a_leader_change() {
         assert!(cluster.is_done(&mut cluster.leader().put("key"), TIMEOUT));
     }
     let next = cluster.followers().next().expect("the cluster has followers");
-    cluster.leader().state().raft.send(Event::Transfer(next.state().member_id.get()));
+    cluster.leader().state().raft.send(Event::Transfer(next.state().member_id));
     let began = Instant::now();
     while remaining_ttl(next).is_none() {
         assert!(began.elapsed() < TIMEOUT, "the transferee did not become the leader");

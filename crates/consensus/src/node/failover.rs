@@ -15,6 +15,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use etched_proto::MemberId;
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 
@@ -41,8 +42,8 @@ pub(crate) struct Failover {
 struct LeaderSearch {
     /// The term of the leader that is down.
     term: u64,
-    /// The better candidate to which the local member has granted its pre-vote, or 0 if there is none.
-    supported_candidate: u64,
+    /// The better candidate to which the local member has granted its pre-vote, if any.
+    supported_candidate: Option<MemberId>,
     /// The tick at which the local member first ignored a pre-vote request because it had already voted for another
     /// candidate.
     ignores_rival_since: Option<usize>,
@@ -50,18 +51,18 @@ struct LeaderSearch {
 
 impl Node {
     /// Reports that all connections to `peer` are closed, and that `peer` refuses new connections.
-    pub fn report_down(&mut self, peer: u64) {
-        if !self.config.fast_failover || self.raw.raft.prs().get(peer).is_none() {
+    pub fn report_down(&mut self, peer: MemberId) {
+        if !self.config.fast_failover || self.raw.raft.prs().get(peer.get()).is_none() {
             return;
         }
-        self.failover.down.insert(peer, self.now);
+        self.failover.down.insert(peer.get(), self.now);
         if !self.is_quorum_without(0) {
             // Too few voters appear to be up. A proxy between all members may be restarting, in which case the leader's
             // heartbeats will resume.
             self.failover.search = None;
             return;
         }
-        let is_leader = peer == self.leader() && self.raw.raft.promotable();
+        let is_leader = self.leader() == Some(peer) && self.raw.raft.promotable();
         if is_leader {
             tracing::warn!(
                 "leader-id" = %format!("{peer:x}"),
@@ -70,7 +71,7 @@ impl Node {
             self.raw.raft.leader_id = raft::INVALID_ID;
             self.failover.search = Some(LeaderSearch {
                 term: self.term(),
-                supported_candidate: 0,
+                supported_candidate: None,
                 ignores_rival_since: None,
             });
             self.failover.ticks = Some(0);
@@ -127,7 +128,7 @@ impl Node {
         };
         if !is_local_better {
             self.failover.search =
-                Some(LeaderSearch { supported_candidate: message.from, ..search });
+                Some(LeaderSearch { supported_candidate: MemberId::new(message.from), ..search });
             if state == StateRole::PreCandidate {
                 self.step_down();
             }
@@ -171,7 +172,7 @@ impl Node {
 
     /// Returns the leader search in progress, if any. Ends the search if a leader is known.
     fn search(&mut self) -> Option<LeaderSearch> {
-        if self.leader() != raft::INVALID_ID {
+        if self.leader().is_some() {
             self.failover.search = None;
         }
         self.failover.search
@@ -181,9 +182,13 @@ impl Node {
     fn search_leader(&mut self) {
         let Some(search) = self.search() else { return };
         let raft = &self.raw.raft;
-        let supports = if raft.term > search.term { raft.vote } else { search.supported_candidate };
+        let supports = if raft.term > search.term {
+            MemberId::new(raft.vote)
+        } else {
+            search.supported_candidate
+        };
         let is_due = match raft.state {
-            StateRole::Follower => supports == 0 || self.failover.down.contains_key(&supports),
+            StateRole::Follower => supports.is_none_or(|candidate| self.is_down(candidate.get())),
             StateRole::PreCandidate => true,
             StateRole::Candidate => !self.is_quorum_without(raft.prs().tally_votes().1),
             StateRole::Leader => false,

@@ -112,7 +112,7 @@ impl Node {
             return;
         }
         let from = self.config.id.get();
-        let to = self.leader();
+        let to = self.raw.raft.leader_id;
         let mut message = Message { from, to, term, ..Message::default() };
         message.set_msg_type(MessageType::MsgPropose);
         message.index = number;

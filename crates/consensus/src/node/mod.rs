@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use etched_proto::MemberId;
 use etched_proto::raftpb;
 use etched_wal::{Entry, HardState, SnapshotMark};
 use raft::eraftpb;
@@ -88,7 +89,7 @@ pub(crate) fn acknowledgement(message: &eraftpb::Message) -> Option<Acknowledgem
 /// A member, and a term in which it was the leader.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Leadership {
-    leader: u64,
+    leader: Option<MemberId>,
     term: u64,
 }
 
@@ -281,7 +282,8 @@ impl Node {
             Type::MsgHeartbeatResp => self.record_peer_preference(from, is_marked),
             Type::MsgTimeoutNow if !self.may_campaign() => return Ok(()),
             Type::MsgTimeoutNow => {
-                self.preference.predecessor = Leadership { leader: from, term: message.term }
+                let leader = MemberId::new(from);
+                self.preference.predecessor = Leadership { leader, term: message.term };
             }
             // Drop votes while the local member may not campaign, because the deciding vote would make it leader
             // immediately.
@@ -461,7 +463,9 @@ impl Node {
         }
         if self.is_leader() && !self.raw.raft.promotable() {
             self.step_down_after_removal();
-        } else if change.kind == ConfChangeKind::RemoveNode && change.node_id == self.leader() {
+        } else if change.kind == ConfChangeKind::RemoveNode
+            && MemberId::new(change.node_id) == self.leader()
+        {
             self.removed_leader = Some(Leadership { leader: self.leader(), term: self.term() });
         }
         self.after_step();
@@ -469,8 +473,8 @@ impl Node {
     }
 
     /// Transfers the leadership to `to`.
-    pub fn transfer_leader(&mut self, to: u64) {
-        self.raw.transfer_leader(to);
+    pub fn transfer_leader(&mut self, to: MemberId) {
+        self.raw.transfer_leader(to.get());
         self.after_step();
     }
 
@@ -487,8 +491,8 @@ impl Node {
     }
 
     /// Reports that messages to `peer` do not arrive.
-    pub fn report_unreachable(&mut self, peer: u64) {
-        self.raw.report_unreachable(peer);
+    pub fn report_unreachable(&mut self, peer: MemberId) {
+        self.raw.report_unreachable(peer.get());
     }
 
     /// Whether this leader is transferring its leadership. It accepts no proposals during that time.
@@ -508,14 +512,17 @@ impl Node {
             return Vec::new();
         }
         let progress = self.raw.raft.prs();
-        let peer = |(id, peer_progress): (&u64, &raft::Progress)| PeerProgress {
-            id: *id,
-            matched: peer_progress.matched,
-            recent_active: peer_progress.recent_active || *id == self.config.id.get(),
-            is_learner: progress.conf().learners().contains(id),
-            pending_snapshot: peer_progress.pending_snapshot,
+        let peer = |(id, peer_progress): (&u64, &raft::Progress)| {
+            Some(PeerProgress {
+                // Raft ignores a change that adds ID 0, so no member is skipped.
+                id: MemberId::new(*id)?,
+                matched: peer_progress.matched,
+                recent_active: peer_progress.recent_active || *id == self.config.id.get(),
+                is_learner: progress.conf().learners().contains(id),
+                pending_snapshot: peer_progress.pending_snapshot,
+            })
         };
-        let mut peers: Vec<PeerProgress> = progress.iter().map(peer).collect();
+        let mut peers: Vec<PeerProgress> = progress.iter().filter_map(peer).collect();
         peers.sort_unstable_by_key(|peer| peer.id);
         peers
     }
@@ -556,9 +563,9 @@ impl Node {
         self.raw.raft.state == StateRole::Candidate
     }
 
-    /// The leader's id; 0 when there is none.
-    pub fn leader(&self) -> u64 {
-        self.raw.raft.leader_id
+    /// The leader, if one is known.
+    pub fn leader(&self) -> Option<MemberId> {
+        MemberId::new(self.raw.raft.leader_id)
     }
 
     /// Index of the last committed entry.
@@ -638,7 +645,7 @@ impl Node {
     /// as long as its own did.
     fn tick_vote_syncs(&mut self) -> bool {
         let ticks = std::mem::take(&mut self.vote_sync_ticks);
-        if self.leader() != raft::INVALID_ID {
+        if self.leader().is_some() {
             return false;
         }
         if self.unsynced.iter().any(|append| append.blocks_messages) {

@@ -6,6 +6,8 @@
 
 use std::collections::BTreeSet;
 
+use etched_proto::MemberId;
+
 use super::{Leadership, Node, PeerProgress};
 
 /// Number of election timeouts to wait before retrying a failed leadership transfer.
@@ -49,9 +51,7 @@ impl Node {
     /// by how much of the log they have.
     pub(super) fn successors(&self) -> Vec<PeerProgress> {
         let mut others = self.peers();
-        others.retain(|peer| {
-            peer.id != self.config.id.get() && !peer.is_learner && peer.recent_active
-        });
+        others.retain(|peer| peer.id != self.config.id && !peer.is_learner && peer.recent_active);
         others.sort_by_key(|peer| (self.is_willing(peer.id), peer.matched));
         others.reverse();
         others
@@ -59,9 +59,13 @@ impl Node {
 
     /// Returns the target for a leadership transfer. This is `preferred`, unless `preferred` avoids leadership and
     /// another connected voter does not. `is_connected` tells whether a member is reachable.
-    pub fn successor(&self, preferred: u64, is_connected: impl Fn(u64) -> bool) -> u64 {
+    pub fn successor(
+        &self,
+        preferred: MemberId,
+        is_connected: impl Fn(MemberId) -> bool,
+    ) -> MemberId {
         let is_eligible = |peer: &PeerProgress| {
-            peer.id != self.config.id.get()
+            peer.id != self.config.id
                 && !peer.is_learner
                 && self.is_willing(peer.id)
                 && is_connected(peer.id)
@@ -70,8 +74,8 @@ impl Node {
         best.filter(|_| !self.is_willing(preferred)).map_or(preferred, |peer| peer.id)
     }
 
-    pub(super) fn is_willing(&self, peer: u64) -> bool {
-        !self.preference.avoiding.contains(&peer)
+    pub(super) fn is_willing(&self, peer: MemberId) -> bool {
+        !self.preference.avoiding.contains(&peer.get())
     }
 
     /// Transfers leadership away from a leader that avoids it. The leader first waits one election timeout to learn
@@ -100,9 +104,9 @@ impl Node {
             return;
         }
         let is_eligible = |peer: &PeerProgress| {
-            responded.contains(&peer.id)
+            responded.contains(&peer.id.get())
                 && peer.matched >= commit
-                && !(is_recent && peer.id == predecessor.leader)
+                && !(is_recent && predecessor.leader == Some(peer.id))
         };
         if let Some(peer) = self.successors().into_iter().find(is_eligible) {
             tracing::info!(
@@ -110,7 +114,7 @@ impl Node {
                 "this member avoids the leadership, and another one can lead"
             );
             self.preference.backoff_ticks = RETRY_ELECTION_TIMEOUTS * ticks;
-            self.raw.transfer_leader(peer.id);
+            self.raw.transfer_leader(peer.id.get());
         }
     }
 }

@@ -16,6 +16,7 @@
 //! cannot send these messages. It still responds to vote requests, and its rejections also carry the commit index; see
 //! [`crate::message`]. A pre-vote rejection is accepted even if the removed member has an older term.
 
+use etched_proto::MemberId;
 use raft::eraftpb::{Message, MessageType};
 
 use super::{Leadership, Node};
@@ -26,7 +27,7 @@ pub(crate) struct RemovedLeader {
     /// The term in which the removed member was the leader.
     term: u64,
     /// Members that have all entries up to the commit index.
-    peers: Vec<u64>,
+    peers: Vec<MemberId>,
 }
 
 impl Node {
@@ -34,7 +35,7 @@ impl Node {
     pub(crate) fn step_down_after_removal(&mut self) {
         let commit = self.commit();
         let is_caught_up =
-            |peer: &crate::PeerProgress| peer.id != self.config.id.get() && peer.matched >= commit;
+            |peer: &crate::PeerProgress| peer.id != self.config.id && peer.matched >= commit;
         let peers =
             self.peers().iter().filter(|peer| is_caught_up(peer)).map(|peer| peer.id).collect();
         self.step_down();
@@ -77,7 +78,7 @@ impl Node {
             let mut message = Message::default();
             message.set_msg_type(MessageType::MsgAppend);
             message.from = local_id;
-            message.to = *peer;
+            message.to = peer.get();
             message.term = removal.term;
             message.index = index;
             message.log_term = log_term;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use etched_proto::MemberId;
 use etched_wal::SnapshotMark;
 
 use super::Node;
@@ -107,7 +108,8 @@ impl Node {
     }
 
     /// Reports whether the snapshot for `peer` has arrived.
-    pub fn report_snapshot(&mut self, peer: u64, delivered: bool) {
+    pub fn report_snapshot(&mut self, peer: MemberId, delivered: bool) {
+        let peer = peer.get();
         let status =
             if delivered { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };
         self.raw.report_snapshot(peer, status);
@@ -127,7 +129,8 @@ impl Node {
     /// A later offer replaces an earlier one. A `MsgSnap` for the earlier offer may still be pending, so the caller
     /// must check its index.
     #[must_use]
-    pub fn offer_snapshot(&mut self, peer: u64, mark: &SnapshotMark) -> bool {
+    pub fn offer_snapshot(&mut self, peer: MemberId, mark: &SnapshotMark) -> bool {
+        let peer = peer.get();
         if !self.is_leader()
             || peer == self.config.id.get()
             || self.raw.raft.prs().get(peer).is_none()

@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use etched_proto::MemberId;
 use raft::eraftpb::{Message, MessageType};
 
 use super::Node;
@@ -167,15 +168,16 @@ impl Node {
     }
 
     /// Returns the members that should now be sent a probe larger than any single packet. Call this after each tick.
-    pub fn take_probe_targets(&mut self) -> Vec<u64> {
-        self.fitness.as_mut().map(Fitness::take_probes).unwrap_or_default()
+    pub fn take_probe_targets(&mut self) -> Vec<MemberId> {
+        let targets = self.fitness.as_mut().map(Fitness::take_probes).unwrap_or_default();
+        targets.into_iter().filter_map(MemberId::new).collect()
     }
 
     /// Reports how long a large probe to `peer` took, or `None` if it was refused. Probes that time out are not
     /// reported.
-    pub fn report_probe(&mut self, peer: u64, round_trip: Option<Duration>) {
+    pub fn report_probe(&mut self, peer: MemberId, round_trip: Option<Duration>) {
         if let Some(fitness) = &mut self.fitness {
-            fitness.on_probe_result(peer, round_trip, self.now);
+            fitness.on_probe_result(peer.get(), round_trip, self.now);
         }
     }
 

@@ -68,8 +68,8 @@ pub struct InitialState {
 /// The current leader and role, as known to the local member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SoftState {
-    /// Leader's id; 0 when there is none.
-    pub leader: u64,
+    /// The leader, if one is known.
+    pub leader: Option<MemberId>,
     /// This member's role.
     pub role: Role,
 }
@@ -105,14 +105,14 @@ pub struct Output {
     pub read_states: Vec<ReadState>,
     /// Followers that need a snapshot because their missing entries are no longer in the log. Repeated on each
     /// heartbeat until the caller calls [`Node::offer_snapshot`].
-    pub snapshots_wanted: Vec<u64>,
+    pub snapshots_wanted: Vec<MemberId>,
 }
 
 /// The progress of a member, as the leader knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerProgress {
     /// The member's id.
-    pub id: u64,
+    pub id: MemberId,
     /// The highest index known to match the leader's log.
     pub matched: u64,
     /// Whether the member has sent a message within the last election timeout.

@@ -8,7 +8,7 @@ use etched_consensus::{Binding, Config, Proposed};
 use etched_proto::raftpb::{Message, MessageType};
 use etched_sim::Rng;
 
-use crate::support::{ELECTION_TICKS, Group, Member, config};
+use crate::support::{ELECTION_TICKS, Group, Member, config, member_id};
 
 /// Returns a group led by member 1, with `change` applied to each configuration.
 fn group(voters: &[u64], change: impl Fn(Config) -> Config) -> Group {
@@ -35,7 +35,7 @@ fn leaders(group: &Group) -> Vec<(u64, u64)> {
 fn report_down(group: &mut Group, dead: u64, ids: &[u64], simultaneously: bool) {
     group.partitioned.insert(dead);
     for id in ids {
-        group.at(*id).node.report_down(dead);
+        group.at(*id).node.report_down(member_id(dead));
         if !simultaneously {
             group.run();
         }
@@ -89,7 +89,7 @@ fn five_members_fail_over_before_the_election_timeout_in_any_message_order() {
                 let _ = group.at(message.to()).node.step(message);
             } else {
                 let id = unaware.remove(next - group.held.len());
-                group.at(id).node.report_down(1);
+                group.at(id).node.report_down(member_id(1));
             }
             group.run_holding(|_| true);
         }
@@ -118,7 +118,7 @@ fn false_leader_down_report_by_a_minority_does_not_change_the_term() {
     for (voters, mistaken) in [(&[1, 2, 3][..], &[2][..]), (&[1, 2, 3, 4, 5], &[2, 3])] {
         let mut group = group(voters, |config| Config { pre_vote: false, ..config });
         for _ in 0..3 * ELECTION_TICKS {
-            mistaken.iter().for_each(|id| group.at(*id).node.report_down(1));
+            mistaken.iter().for_each(|id| group.at(*id).node.report_down(member_id(1)));
             group.run();
             tick_all(&mut group, 1);
         }
@@ -130,9 +130,9 @@ fn false_leader_down_report_by_a_minority_does_not_change_the_term() {
 #[test]
 fn member_that_sees_all_peers_down_keeps_its_leader() {
     let mut group = group(&[1, 2, 3], |config| config);
-    group.at(2).node.report_down(3);
-    group.at(2).node.report_down(1);
-    assert_eq!(group.at(2).node.leader(), 1);
+    group.at(2).node.report_down(member_id(3));
+    group.at(2).node.report_down(member_id(1));
+    assert_eq!(group.at(2).node.leader(), Some(member_id(1)));
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn leader_down_reports_are_ignored_if_fast_failover_is_disabled() {
     assert_eq!(group.at(2).node.propose_bound([Bytes::new()]).unwrap(), Proposed::Unbound);
     let mut group = self::group(&[1, 2, 3], |config| Config { fast_failover: false, ..config });
     report_down(&mut group, 1, &[2, 3], true);
-    assert_eq!(group.at(2).node.leader(), 1);
+    assert_eq!(group.at(2).node.leader(), Some(member_id(1)));
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn forwarded_proposal_is_dropped_after_a_term_change() {
     let mut group = group(&[1, 2, 3], |config| config);
     let (_, message) = forwarded(&mut group);
     for (from, to) in [(1, 3), (3, 1)] {
-        group.at(from).node.transfer_leader(to);
+        group.at(from).node.transfer_leader(member_id(to));
         group.run();
         assert!(group.at(to).node.is_leader());
         group.wire.push_back(message.clone());
@@ -187,12 +187,16 @@ fn leader_that_avoids_leadership_transfers_only_to_a_willing_member() {
     group.partitioned.clear();
     tick_all(&mut group, 4 * ELECTION_TICKS);
     assert_eq!(leaders(&group), [(2, 2)]);
-    assert_eq!(group.at(2).node.successor(1, |_| true), 1, "no other member is willing");
+    assert_eq!(
+        group.at(2).node.successor(member_id(1), |_| true),
+        member_id(1),
+        "no other member is willing"
+    );
 }
 
 #[test]
 fn departing_leader_prefers_a_willing_successor() {
     let mut group = group(&[1, 2, 3], avoiding(&[2]));
-    assert_eq!(group.at(1).node.successor(2, |_| true), 3);
-    assert_eq!(group.at(1).node.successor(2, |id| id != 3), 2);
+    assert_eq!(group.at(1).node.successor(member_id(2), |_| true), member_id(3));
+    assert_eq!(group.at(1).node.successor(member_id(2), |id| id != member_id(3)), member_id(2));
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use etched_consensus::Config;
 use etched_proto::raftpb::{Message, MessageType};
 
-use crate::support::{Group, Member, filter_by_type};
+use crate::support::{Group, Member, filter_by_type, member_id};
 
 const LARGE: usize = 1 << 20;
 
@@ -114,7 +114,7 @@ fn retransmitted_entries_count_once_against_the_window() {
     let responses = group.at(2).drain();
     // The remaining appends were lost. The response arrives late, so flow control never sees the follower in the probe
     // state.
-    group.at(1).node.report_unreachable(2);
+    group.at(1).node.report_unreachable(member_id(2));
     for response in responses {
         group.at(1).node.step(response).unwrap();
     }
@@ -133,7 +133,7 @@ fn lost_appends_do_not_keep_the_window_closed() {
     // The response to the first message arrives after the rest is reported lost, but before anything is resent.
     group.at(2).node.step(sent[0].clone()).unwrap();
     let responses = group.at(2).drain();
-    group.at(1).node.report_unreachable(2);
+    group.at(1).node.report_unreachable(member_id(2));
     for response in responses {
         group.at(1).node.step(response).unwrap();
     }
@@ -274,7 +274,7 @@ fn leader_lists_its_unapplied_requests() {
 fn reads_cause_no_extra_probes_to_a_follower_that_drops_entries() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     let is_dropped = |message: &Message| message.to() == 2 && !message.entries.is_empty();
-    group.at(1).node.report_unreachable(2);
+    group.at(1).node.report_unreachable(member_id(2));
     assert!(group.propose(1, "dropped"));
     group.run_holding(is_dropped);
     for _ in 0..3 {

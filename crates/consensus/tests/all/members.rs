@@ -6,7 +6,7 @@ use bytes::Bytes;
 use etched_consensus::{ConfChange, ConfChangeKind, Config, EntryKind};
 use etched_proto::raftpb::{EntryType, Message, MessageType};
 
-use crate::support::{ELECTION_TICKS, Group, Member, filter_by_type};
+use crate::support::{ELECTION_TICKS, Group, Member, filter_by_type, member_id};
 
 fn change(kind: ConfChangeKind, node_id: u64) -> ConfChange {
     ConfChange { id: 77, kind, node_id, context: Bytes::from_static(b"{\"id\":4}") }
@@ -96,7 +96,7 @@ fn empty_joining_member_receives_the_log_and_membership() {
     let state = group.at(4).node.conf_state();
     assert_eq!((state.voters.len(), &state.learners[..]), (3, &[4][..]));
     let peers = group.at(1).node.peers();
-    let learner = peers.iter().find(|peer| peer.id == 4).unwrap();
+    let learner = peers.iter().find(|peer| peer.id == member_id(4)).unwrap();
     assert!(learner.is_learner && learner.recent_active);
     assert_eq!(learner.matched, group.at(1).node.last_index());
     assert_eq!(group.at(2).node.peers(), []);
@@ -105,10 +105,10 @@ fn empty_joining_member_receives_the_log_and_membership() {
 #[test]
 fn leader_or_follower_can_request_a_leadership_transfer() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
-    group.at(1).node.transfer_leader(2);
+    group.at(1).node.transfer_leader(member_id(2));
     group.run();
     assert!(group.at(2).node.is_leader());
-    group.at(1).node.transfer_leader(3);
+    group.at(1).node.transfer_leader(member_id(3));
     group.run();
     assert!(group.at(3).node.is_leader());
 }
@@ -116,7 +116,7 @@ fn leader_or_follower_can_request_a_leadership_transfer() {
 #[test]
 fn leader_rejects_conf_changes_during_a_transfer() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
-    group.at(1).node.transfer_leader(2);
+    group.at(1).node.transfer_leader(member_id(2));
     assert!(!group.at(1).node.accepts_conf_changes(), "raft would drop the conf change");
     group.run();
     assert!(
@@ -140,12 +140,12 @@ fn rejoining_partitioned_follower_does_not_disrupt_the_leader() {
     let term = group.at(1).node.term();
     group.partitioned.insert(3);
     pass(&mut group);
-    assert_eq!(group.at(3).node.leader(), 0, "the member no longer follows a leader");
+    assert_eq!(group.at(3).node.leader(), None, "the member no longer follows a leader");
     group.partitioned.clear();
     pass(&mut group);
     for id in [1, 2, 3] {
         let node = &group.at(id).node;
-        assert_eq!((node.leader(), node.term()), (1, term), "member {id}");
+        assert_eq!((node.leader(), node.term()), (Some(member_id(1)), term), "member {id}");
     }
 }
 
@@ -172,7 +172,7 @@ fn proposals_need_a_leader_with_no_transfer_in_progress() {
     assert_eq!(states(&mut Group::new(&[1, 2, 3]), 1), (false, false, 0));
     let mut group = Group::led_by(1, &[1, 2, 3]);
     assert_eq!([1, 2].map(|id| states(&mut group, id)), [(true, false, 1); 2]);
-    group.at(1).node.transfer_leader(2);
+    group.at(1).node.transfer_leader(member_id(2));
     assert_eq!(states(&mut group, 1), (false, true, 1));
 }
 
@@ -180,7 +180,7 @@ fn proposals_need_a_leader_with_no_transfer_in_progress() {
 fn follower_keeps_its_leader_when_another_member_is_removed() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(2).node.apply_conf_change(&change(ConfChangeKind::RemoveNode, 3)).unwrap();
-    assert_eq!(group.at(2).node.leader(), 1);
+    assert_eq!(group.at(2).node.leader(), Some(member_id(1)));
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn learner_rejects_a_stale_vote_request_after_an_election_timeout() {
 #[test]
 fn transfer_is_retried_after_a_lost_timeout_now() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
-    group.at(1).node.transfer_leader(2);
+    group.at(1).node.transfer_leader(member_id(2));
     group.run_holding(|message| message.r#type() == MessageType::MsgTimeoutNow);
     assert_eq!(std::mem::take(&mut group.held).len(), 1);
     group.tick(1);

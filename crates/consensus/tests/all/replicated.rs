@@ -2,7 +2,7 @@
 
 use etched_consensus::{Config, Node};
 
-use crate::support::{Group, Member, config};
+use crate::support::{Group, Member, config, member_id};
 
 const ALL: [u64; 3] = [1, 2, 3];
 const MIB: usize = 1 << 20;
@@ -42,7 +42,7 @@ fn entries_that_a_learner_lacks_are_kept_for_the_next_leader() {
     let mut group = group();
     group.partitioned.insert(3);
     assert_eq!(write_mebibytes(&mut group, 8), [true; 3]);
-    group.at(1).node.transfer_leader(2);
+    group.at(1).node.transfer_leader(member_id(2));
     group.run();
     group.partitioned.clear();
     group.tick(2);
@@ -92,7 +92,7 @@ fn new_leader_keeps(
     group.partitioned.insert(3);
     let matched = group.at(3).node.last_index();
     write_mebibytes(&mut group, before);
-    group.at(1).node.transfer_leader(2);
+    group.at(1).node.transfer_leader(member_id(2));
     group.run();
     for _ in 0..after {
         assert!(group.propose(2, &"x".repeat(MIB)));

@@ -11,7 +11,7 @@ use etched_consensus::{ConfChange, ConfChangeKind, InvalidMessage, Spill};
 use etched_proto::raftpb::{Entry, Message, MessageType};
 use etched_wal::SnapshotMark;
 
-use crate::support::{ELECTION_TICKS, Group, filter_by_type};
+use crate::support::{ELECTION_TICKS, Group, filter_by_type, member_id};
 
 /// Returns a group in which follower 3 lags behind the retained log, and raft has requested a snapshot from the leader.
 fn lagging() -> Group {
@@ -39,7 +39,7 @@ fn offered(group: &mut Group) -> Message {
         term: last.term,
         conf_state: Some(leader.node.conf_state()),
     };
-    assert!(leader.node.offer_snapshot(3, &mark));
+    assert!(leader.node.offer_snapshot(member_id(3), &mark));
     let sent = filter_by_type(&leader.drain(), MessageType::MsgSnap);
     assert_eq!(sent.len(), 1);
     let snapshot = sent[0].snapshot.as_ref().unwrap();
@@ -65,7 +65,7 @@ fn snapshot_is_requested_sent_and_installed() {
     group.at(3).persist();
     group.run();
     assert_eq!(group.at(3).installed, [21]);
-    group.at(1).node.report_snapshot(3, true);
+    group.at(1).node.report_snapshot(member_id(3), true);
     group.propose(1, "after");
     group.run();
     group.tick(1);
@@ -147,7 +147,7 @@ fn failed_snapshot_is_requested_again() {
     let mut group = lagging();
     offered(&mut group);
     group.at(1).snapshots_wanted.clear();
-    group.at(1).node.report_snapshot(3, false);
+    group.at(1).node.report_snapshot(member_id(3), false);
     for _ in 0..3 {
         group.tick(1);
         group.run();
@@ -159,7 +159,7 @@ fn failed_snapshot_is_requested_again() {
 fn snapshot_older_than_the_log_is_not_sent() {
     let mut group = lagging();
     let mark = SnapshotMark { index: 3, term: 1, conf_state: Some(Default::default()) };
-    assert!(!group.at(1).node.offer_snapshot(3, &mark));
+    assert!(!group.at(1).node.offer_snapshot(member_id(3), &mark));
     assert_eq!(filter_by_type(&group.at(1).drain(), MessageType::MsgSnap), []);
 }
 
@@ -168,9 +168,12 @@ fn offer_snapshot_returns_false_if_the_snapshot_is_not_needed() {
     let mut group = lagging();
     let mark = offered(&mut group).snapshot.unwrap().metadata.unwrap();
     let mark = SnapshotMark { index: mark.index(), term: 1, conf_state: mark.conf_state };
-    assert!(!group.at(2).node.offer_snapshot(3, &mark), "member 2 is not the leader");
+    assert!(!group.at(2).node.offer_snapshot(member_id(3), &mark), "member 2 is not the leader");
     for peer in [1, 2, 9] {
-        assert!(!group.at(1).node.offer_snapshot(peer, &mark), "member {peer} needs no snapshot");
+        assert!(
+            !group.at(1).node.offer_snapshot(member_id(peer), &mark),
+            "member {peer} needs no snapshot"
+        );
     }
     assert_eq!(filter_by_type(&group.at(1).drain(), MessageType::MsgSnap), []);
 }
@@ -187,7 +190,7 @@ fn snapshot_for_an_inactive_member_is_held_until_it_responds() {
     let last = group.at(1).applied.last().unwrap().index;
     let conf_state = Some(group.at(1).node.conf_state());
     let mark = SnapshotMark { index: last, term: 1, conf_state };
-    assert!(group.at(1).node.offer_snapshot(3, &mark));
+    assert!(group.at(1).node.offer_snapshot(member_id(3), &mark));
     assert_eq!(filter_by_type(&group.at(1).drain(), MessageType::MsgSnap), []);
     group.partitioned.clear();
     group.tick(1);
@@ -202,7 +205,7 @@ fn entries_after_a_snapshot_are_retained_only_for_a_member_receiving_it() {
         offered(&mut group);
         group.partitioned.insert(3);
         if let Some(delivered) = delivered {
-            group.at(1).node.report_snapshot(3, delivered);
+            group.at(1).node.report_snapshot(member_id(3), delivered);
         }
         if is_removed {
             let kind = ConfChangeKind::RemoveNode;
@@ -237,7 +240,7 @@ fn retention_limit_doubles_for_a_member_that_needs_a_newer_snapshot() {
         group.at(1).node.term_of(snapshot).is_some()
     };
     let offer_again = |group: &mut Group| {
-        group.at(1).node.report_snapshot(3, false);
+        group.at(1).node.report_snapshot(member_id(3), false);
         group.tick(1);
         group.run();
         offered(group);
@@ -297,7 +300,7 @@ fn after_a_long_snapshot() -> (Group, Arc<Mutex<Spilled>>) {
     }
     assert_eq!(spill.0.lock().unwrap().entries[0].index, 22);
     group.at(3).node.step(snapshot).unwrap();
-    group.at(1).node.report_snapshot(3, true);
+    group.at(1).node.report_snapshot(member_id(3), true);
     group.run();
     (group, spill.0)
 }
@@ -339,7 +342,7 @@ fn member_gets_a_new_snapshot_if_the_spill_fails_or_stalls() {
 #[test]
 fn former_leader_drops_its_spilled_entries() {
     let (mut group, spilled) = after_a_long_snapshot();
-    group.at(1).node.transfer_leader(2);
+    group.at(1).node.transfer_leader(member_id(2));
     group.run();
     assert_eq!(spilled.lock().unwrap().entries, []);
 }

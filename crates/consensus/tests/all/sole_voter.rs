@@ -104,7 +104,10 @@ fn sole_voter_becomes_leader_and_commits_its_first_entry() {
     assert!(!node.node.is_sole_leader());
     node.node.campaign().expect("a sole voter can campaign");
     let output = node.advance().expect("the disk works");
-    assert_eq!(output.soft_state.map(|state| (state.leader, state.role)), Some((ID, Role::Leader)));
+    assert_eq!(
+        output.soft_state.map(|state| (state.leader, state.role)),
+        Some((Some(member_id(ID)), Role::Leader))
+    );
     assert_eq!(output.committed.len(), 1, "only the empty entry of the term is committed");
     assert!(node.node.is_sole_leader());
 }

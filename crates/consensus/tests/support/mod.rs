@@ -99,7 +99,7 @@ impl Member {
         messages.extend(output.messages);
         self.soft_states.extend(output.soft_state);
         self.reads.extend(output.read_states);
-        self.snapshots_wanted.extend(output.snapshots_wanted);
+        self.snapshots_wanted.extend(output.snapshots_wanted.into_iter().map(MemberId::get));
         if let Some(mark) = output.snapshot {
             self.installed.push(mark.index);
             if !self.holds_install {

@@ -16,6 +16,7 @@ use etched_cluster::id;
 use etched_cluster::member::Member;
 use etched_cluster::state::Cluster;
 use etched_consensus::{ConfChange, ConfChangeKind};
+use etched_proto::MemberId;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -92,8 +93,8 @@ pub(crate) async fn remove_with_context(
     context: Bytes,
 ) -> Result<Vec<Member>, Error> {
     check_remove(member, id)?;
-    if member.raft.leader().is_some_and(|leader| leader.get() == id)
-        && let Some(next) = next_leader(member, id)
+    if let Some(leader) = member.raft.leader().filter(|leader| leader.get() == id)
+        && let Some(next) = next_leader(member, leader)
     {
         // Transfer leadership before removing the leader. Otherwise writes would stall for an election timeout. If the
         // transfer fails, the leader is removed anyway.
@@ -106,8 +107,8 @@ pub(crate) async fn remove_with_context(
 }
 
 /// Chooses the successor of a leader that is being removed: the local member, unless it is the one being removed.
-fn next_leader(member: &MemberState, removed: u64) -> Option<u64> {
-    let local_id = member.member_id.get();
+fn next_leader(member: &MemberState, removed: MemberId) -> Option<MemberId> {
+    let local_id = member.member_id;
     if local_id == removed {
         peers::longest_connected(&member.cluster, &member.peers)
     } else {
@@ -268,9 +269,9 @@ async fn check_learner_is_ready(state: &MemberState, id: u64) -> Result<(), Erro
     state.raft.inbox.push(Event::Matched(sender));
     let matched = matched.await.map_err(|_| Error::Stopped)?.ok_or(Error::NotLeader)?;
     let match_index =
-        |id: u64| matched.iter().find(|(member, _)| *member == id).map(|(_, index)| *index);
-    let learner_index = match_index(id).ok_or(Error::MemberNotFound)?;
-    let leader_index = match_index(state.member_id.get()).unwrap_or_default();
+        |id: MemberId| matched.iter().find(|(member, _)| *member == id).map(|(_, index)| *index);
+    let learner_index = MemberId::new(id).and_then(match_index).ok_or(Error::MemberNotFound)?;
+    let leader_index = match_index(state.member_id).unwrap_or_default();
     let ratio = learner_index as f64 / leader_index as f64;
     if ratio < LEARNER_READY_RATIO {
         tracing::error!(

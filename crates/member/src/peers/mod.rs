@@ -106,9 +106,9 @@ impl Network for TransportHandle {
             .is_ok()
     }
 
-    fn probe_large(&self, id: u64) {
+    fn probe_large(&self, id: MemberId) {
         let events = TransportEvents { member: Weak::clone(&self.member) };
-        self.transport.probe_large(id, move |took| events.notify(Event::Probed(id, took)));
+        self.transport.probe_large(id.get(), move |took| events.notify(Event::Probed(id, took)));
     }
 
     fn active_since(&self, id: u64) -> Option<Instant> {
@@ -141,6 +141,13 @@ impl TransportEvents {
     fn notify(&self, event: Event) {
         if let Some(member) = self.member.upgrade() {
             member.raft.inbox.push(event);
+        }
+    }
+
+    /// Sends an event about a peer. The transport can have a peer with ID 0, but raft cannot.
+    fn notify_about(&self, peer: u64, event: impl FnOnce(MemberId) -> Event) {
+        if let Some(peer) = MemberId::new(peer) {
+            self.notify(event(peer));
         }
     }
 }
@@ -176,19 +183,19 @@ impl Raft for TransportEvents {
     }
 
     fn report_unreachable(&self, id: u64) {
-        self.notify(Event::Unreachable(id));
+        self.notify_about(id, Event::Unreachable);
     }
 
     fn report_down(&self, id: u64) {
-        self.notify(Event::Down(id));
+        self.notify_about(id, Event::Down);
     }
 
     fn report_connected(&self, id: u64) {
-        self.notify(Event::Connected(id));
+        self.notify_about(id, Event::Connected);
     }
 
     fn report_snapshot(&self, id: u64, sent: bool) {
-        self.notify(Event::SnapshotSent(id, sent));
+        self.notify_about(id, |peer| Event::SnapshotSent(peer, sent));
     }
 
     /// Stops the member, unless the report comes from a learner. A learner may see the removal before any voter does,
@@ -285,7 +292,7 @@ pub fn connect(
 
 /// Transfers leadership to member `to`, and waits until that member is the leader. Returns false if this takes longer
 /// than `timeout`.
-pub async fn transfer_leadership(member: &MemberState, to: u64, timeout: Duration) -> bool {
+pub async fn transfer_leadership(member: &MemberState, to: MemberId, timeout: Duration) -> bool {
     let from = member.raft.leader().map_or(0, MemberId::get);
     let began = tokio::time::Instant::now();
     tracing::info!(
@@ -295,7 +302,7 @@ pub async fn transfer_leadership(member: &MemberState, to: u64, timeout: Duratio
         "leadership transfer starting"
     );
     member.raft.inbox.push(Event::Transfer(to));
-    if !member.raft.wait_for_leader(began + timeout, |leader| leader == MemberId::new(to)).await {
+    if !member.raft.wait_for_leader(began + timeout, |leader| leader == Some(to)).await {
         return false;
     }
     member.metrics.events.observe_transfer(clock::now());
@@ -310,9 +317,10 @@ pub async fn transfer_leadership(member: &MemberState, to: u64, timeout: Duratio
 }
 
 /// Returns the voter that has been connected the longest.
-pub fn longest_connected(cluster: &SharedCluster, peers: &PeerHandles) -> Option<u64> {
+pub fn longest_connected(cluster: &SharedCluster, peers: &PeerHandles) -> Option<MemberId> {
     let cluster = cluster.read();
     let voters = cluster.members.values().filter(|member| !member.is_learner);
-    let connected = voters.filter_map(|member| Some((peers.active_since(member.id)?, member.id)));
+    let connected = voters
+        .filter_map(|member| Some((peers.active_since(member.id)?, MemberId::new(member.id)?)));
     connected.min().map(|(_, id)| id)
 }

@@ -17,6 +17,7 @@ use etched_cluster::state::Cluster;
 use etched_cluster::v2store;
 use etched_consensus::Node;
 use etched_datadir::{rows, snapshot};
+use etched_proto::MemberId;
 use etched_proto::raftpb::{Message, MessageType};
 use etched_storage::View;
 use etched_transport::SnapshotSource;
@@ -38,17 +39,17 @@ const OFFER_TTL: Duration = Duration::from_secs(30);
 /// The database views offered to raft as snapshots, keyed by peer id, each with the time of the offer.
 #[derive(Default)]
 pub(crate) struct SnapshotSender {
-    offered: FxHashMap<u64, (Arc<View>, Instant)>,
+    offered: FxHashMap<MemberId, (Arc<View>, Instant)>,
 }
 
 impl SnapshotSender {
     /// Offers raft a snapshot for `peer`. If the database file is too far behind, requests a flush instead. Raft asks
     /// for the snapshot again after the next heartbeat.
-    pub(crate) fn offer(&mut self, store: &Store, node: &mut Node, peer: u64) {
+    pub(crate) fn offer(&mut self, store: &Store, node: &mut Node, peer: MemberId) {
         let view = store.storage.view();
         // A peer ignores a snapshot that was taken before the peer was added to the cluster.
         let has_peer = view.conf_state().is_some_and(|members| {
-            members.voters.contains(&peer) || members.learners.contains(&peer)
+            members.voters.contains(&peer.get()) || members.learners.contains(&peer.get())
         });
         if has_peer && node.offer_snapshot(peer, &mark(&view)) {
             self.offered.insert(peer, (view, clock::now()));
@@ -58,14 +59,14 @@ impl SnapshotSender {
         }
     }
 
-    /// Removes and returns the view that matches a MsgSnap, or `None` if that view is no longer held.
-    pub(crate) fn take(&mut self, message: &Message) -> Option<Arc<View>> {
-        let (view, _) = self.offered.remove(&message.to())?;
+    /// Removes and returns the view that matches a MsgSnap for `peer`, or `None` if that view is no longer held.
+    pub(crate) fn take(&mut self, peer: MemberId, message: &Message) -> Option<Arc<View>> {
+        let (view, _) = self.offered.remove(&peer)?;
         (announced_mark(message)?.index == view.applied().index).then_some(view)
     }
 
     /// Drops the view for a member.
-    pub(crate) fn cancel(&mut self, peer: u64) {
+    pub(crate) fn cancel(&mut self, peer: MemberId) {
         self.offered.remove(&peer);
     }
 
@@ -104,7 +105,9 @@ pub(super) fn send(
     view: &View,
 ) {
     etched_system::lower_priority();
-    let (to, Some(transport)) = (message.to(), peers.transport()) else { return };
+    let (Some(to), Some(transport)) = (MemberId::new(message.to()), peers.transport()) else {
+        return;
+    };
     let mut chunk_sender: Option<mpsc::Sender<io::Result<Bytes>>> = None;
     let broken_pipe = || io::Error::from(io::ErrorKind::BrokenPipe);
     let should_continue = || !store.flush.is_stopping();
@@ -116,7 +119,7 @@ pub(super) fn send(
             transport.send_snapshot(message, SnapshotSource { size, chunks });
             move |chunk: Vec<u8>| sender.blocking_send(Ok(chunk.into())).map_err(|_| broken_pipe())
         };
-        match transport.accepts_rows(to) {
+        match transport.accepts_rows(to.get()) {
             true => rows::write(view, &should_continue, begin(None)),
             false => snapshot::database(view, &should_continue, |size| begin(Some(size))),
         }

@@ -71,8 +71,8 @@ impl<D: Disk> RaftThread<D> {
             || member.raft.status.pending.load(Ordering::Relaxed) > 0
             || self.reads.next_attempt().is_some()
             || member.leases.renewals.lock().tasks > 0;
-        let is_follower = ![0, member.member_id.get()].contains(&self.node.leader());
-        update_wait(&mut waits.leader, self.node.leader() == 0);
+        let is_follower = self.node.leader().is_some_and(|leader| leader != member.member_id);
+        update_wait(&mut waits.leader, self.node.leader().is_none());
         update_wait(&mut waits.confirmation, is_follower && needs_leader);
         update_wait(&mut waits.appended, self.applied < self.node.last_index());
         let is_behind = self.applied < self.node.commit().max(waits.read_index);

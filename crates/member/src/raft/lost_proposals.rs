@@ -10,6 +10,7 @@
 //! flight when the member received a snapshot, because the snapshot does not reveal which requests it includes.
 
 use etched_consensus::Proposed;
+use etched_proto::MemberId;
 use etched_wal::disk::Disk;
 
 use super::{Event, Fatal, RaftThread};
@@ -67,8 +68,8 @@ impl<D: Disk> RaftThread<D> {
     }
 
     /// Called when `peer` has opened a stream. Messages in its previous stream may be lost.
-    pub(super) fn on_connected(&mut self, peer: u64) {
-        if peer != self.node.leader() {
+    pub(super) fn on_connected(&mut self, peer: MemberId) {
+        if self.node.leader() != Some(peer) {
             return;
         }
         self.reads.leader_changed(crate::state::clock::now());

@@ -382,13 +382,13 @@ impl<D: Disk> RaftThread<D> {
     fn on_soft_state(&mut self, soft_state: SoftState) {
         let status = &self.member.raft.status;
         let previous_leader = self.member.raft.leader();
-        let leader = MemberId::new(soft_state.leader);
+        let leader = soft_state.leader;
         if leader.is_none() && previous_leader.is_some() {
             status
                 .leaderless_since
                 .store(self.member.lifecycle.now().as_nanos() as u64, Ordering::Release);
         }
-        status.leader.store(soft_state.leader, Ordering::Release);
+        status.leader.store(leader.map_or(0, MemberId::get), Ordering::Release);
         if leader.is_some() && leader != previous_leader {
             self.reads.leader_changed(clock::now());
             self.waits.on_new_leader();

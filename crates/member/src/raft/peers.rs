@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use etched_cluster::conf_change::Change;
 use etched_consensus::InvalidMessage;
 use etched_failpoints::{Failpoint, hit};
+use etched_proto::MemberId;
 use etched_proto::raftpb::{self, MessageType};
 use etched_wal::disk::Disk;
 
@@ -114,8 +115,9 @@ impl<D: Disk> RaftThread<D> {
     }
 
     /// Transfers leadership because the local member is leaving.
-    pub(super) fn resign(&mut self, preferred: u64) {
-        let to = self.node.successor(preferred, |id| self.member.peers.active_since(id).is_some());
+    pub(super) fn resign(&mut self, preferred: MemberId) {
+        let is_connected = |id: MemberId| self.member.peers.active_since(id.get()).is_some();
+        let to = self.node.successor(preferred, is_connected);
         self.node.transfer_leader(to);
     }
 
@@ -181,8 +183,8 @@ impl<D: Disk> RaftThread<D> {
         messages.retain(|message| !self.member.repair.forks.is_forked(message.to()));
         network.send(messages);
         for message in snapshots {
-            let to = message.to();
-            let view = self.snapshots.take(&message);
+            let Some(to) = MemberId::new(message.to()) else { continue };
+            let view = self.snapshots.take(to, &message);
             if !view.is_some_and(|view| network.send_snapshot(message, view)) {
                 self.node.report_snapshot(to, false);
             }
@@ -240,7 +242,7 @@ impl<D: Disk> RaftThread<D> {
     /// Shortens the first election timeout by fast-forwarding all but the last two ticks once a peer is connected.
     fn shorten_election(&mut self, now: Instant) {
         let is_late = now.duration_since(self.member.lifecycle.started) > SHORTEN_ELECTION_WITHIN;
-        if is_late || self.node.leader() != 0 {
+        if is_late || self.node.leader().is_some() {
             self.shortens_election = false;
         } else if self.member.peers.transport().is_some_and(|peers| peers.active_peers() > 0) {
             self.shortens_election = false;
@@ -254,8 +256,10 @@ impl<D: Disk> RaftThread<D> {
     pub(super) fn update_connections(&mut self, change: &Change) {
         let local_id = self.member.member_id.get();
         self.member.raft.update_is_learner(&self.member.cluster.read());
-        if let Change::Remove(id) = change {
-            self.snapshots.cancel(*id);
+        if let Change::Remove(id) = change
+            && let Some(id) = MemberId::new(*id)
+        {
+            self.snapshots.cancel(id);
         }
         let Some(transport) = self.member.peers.transport() else { return };
         match change {

@@ -42,7 +42,7 @@ impl<D: Disk> RaftThread<D> {
     /// Returns whether a leader is known. Returns false while the local leader is confirming its leadership after a
     /// pause.
     pub(super) fn has_leader(&self) -> bool {
-        self.node.leader() != 0 && self.leadership_check.is_none()
+        self.node.leader().is_some() && self.leadership_check.is_none()
     }
 
     /// Returns whether the WAL or apply is so far behind that this member stops proposing.
@@ -75,7 +75,7 @@ impl<D: Disk> RaftThread<D> {
     }
 
     pub(super) fn drain_proposals(&mut self) -> Result<(), Fatal> {
-        if self.node.leader() != 0 && self.member.raft.leader().is_none() {
+        if self.node.leader().is_some() && self.member.raft.leader().is_none() {
             self.end_wait_for_leader();
         }
         self.propose_forwarded();

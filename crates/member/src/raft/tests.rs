@@ -225,7 +225,8 @@ fn leadership_transfer_drops_pending_lease_expiry_but_keeps_writes() {
     propose(&mut raft_thread, RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 5 });
     change(&mut raft_thread, ConfChangeKind::AddNode, 9);
     raft_thread.advance(now).expect("the disk works");
-    raft_thread.on_event(Event::Transfer(9)).expect("the disk works");
+    let transferee = MemberId::new(9).unwrap();
+    raft_thread.on_event(Event::Transfer(transferee)).expect("the disk works");
     assert!(raft_thread.node.is_transferring_leadership());
     propose(&mut raft_thread, RequestKind::LeaseRevoke, &pb::LeaseRevokeRequest { id: 7 });
     put(&mut raft_thread);

@@ -7,12 +7,13 @@ use etched_cluster::conf_change::promotion_context;
 use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_fuzz::Rng;
 use etched_member::raft::interface::event::Event;
+use etched_proto::MemberId;
 use etched_proto::etcdserverpb as pb;
 use etched_sim::network::Packet;
 use etched_watch::Budget;
 use tokio::runtime::Runtime;
 
-use crate::host::{BoxError, Host, Running, cluster_member};
+use crate::host::{BoxError, Host, Running, cluster_member, raft_id};
 use crate::links::{Call, LOW_MTU_BYTES};
 use crate::plan::{Action, Kind};
 use crate::watches::Watch;
@@ -132,7 +133,7 @@ impl<'r> Cluster<'r> {
                     .member
                     .state
                     .raft
-                    .send(Event::Probed(to, Some(world.round_trip() + delay))),
+                    .send(Event::Probed(raft_id(to), Some(world.round_trip() + delay))),
                 None => world.probes.push((due, from, to)),
             }
         }
@@ -146,7 +147,7 @@ impl<'r> Cluster<'r> {
         for down in self.hosts.iter().filter(is_known) {
             for host in self.hosts.iter().filter(|host| network.is_connected(host.id, down.id)) {
                 if let Some(running) = host.awake(*step) {
-                    running.member.state.raft.send(Event::Down(down.id));
+                    running.member.state.raft.send(Event::Down(raft_id(down.id)));
                 }
             }
         }
@@ -334,7 +335,7 @@ impl<'r> Cluster<'r> {
             _ => {
                 for running in self.running().filter(|running| running.id() != leader) {
                     let event = if rng.chance(60) { Event::Down } else { Event::Connected };
-                    running.member.state.raft.send(event(leader));
+                    running.member.state.raft.send(event(raft_id(leader)));
                 }
             }
         }
@@ -465,7 +466,7 @@ impl<'r> Cluster<'r> {
                 "{}: term {}, leader {}, last {}, applied {}, {:?}",
                 host.id,
                 member.node().term(),
-                member.node().leader(),
+                member.node().leader().map_or(0, MemberId::get),
                 member.node().last_index(),
                 member.applied(),
                 member.node().conf_state()
@@ -601,7 +602,8 @@ fn act_on(
             world.checks().outcome.defragmentations += 1;
         }
         Kind::TransferLeader => {
-            running.member.state.raft.send(Event::Transfer(1 + rng.below_u64(HOSTS_MAX as u64)));
+            let to = raft_id(1 + rng.below_u64(HOSTS_MAX as u64));
+            running.member.state.raft.send(Event::Transfer(to));
         }
         _ => {}
     }

@@ -28,6 +28,7 @@ use etched_member::raft::stepped::{SteppedMember, Thread};
 use etched_member::start::bootstrap::Environment;
 use etched_member::start::bootstrap::initial_cluster::InitialCluster;
 use etched_member::testing;
+use etched_proto::MemberId;
 use etched_proto::raftpb::{Message, MessageType};
 use etched_sim::network::{Packet, may_be_duplicated};
 use etched_sim::{Loss, SimDisk};
@@ -65,6 +66,11 @@ pub(crate) fn cluster_member(id: u64, is_learner: bool) -> ClusterMember {
         is_learner,
         ..Default::default()
     }
+}
+
+/// Converts the simulation's number for a member into the id that raft events carry.
+pub(crate) fn raft_id(id: u64) -> MemberId {
+    MemberId::new(id).expect("no simulated member has id 0")
 }
 
 /// Returns the id of the member with this peer URL.

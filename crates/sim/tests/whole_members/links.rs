@@ -9,6 +9,7 @@ use etched_member::peers::links::calls::{ChunkReceiver, PeerHttp, ResponseFuture
 use etched_member::peers::links::network::Network;
 use etched_member::peers::send_snapshot::announced_mark;
 use etched_member::raft::interface::event::Event;
+use etched_proto::MemberId;
 use etched_proto::etcdserverpb::LeaseKeepAliveRequest;
 use etched_proto::raftpb::{Message, MessageType};
 use etched_sim::network::Packet;
@@ -19,7 +20,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::oneshot;
 
-use crate::host::{BoxError, Running, member_id};
+use crate::host::{BoxError, Running, member_id, raft_id};
 use crate::snapshots::Body;
 use crate::world::World;
 
@@ -61,8 +62,8 @@ impl Network for Link {
         true
     }
 
-    fn probe_large(&self, id: u64) {
-        self.outbox.0.lock().push(Sent::Probe(id));
+    fn probe_large(&self, id: MemberId) {
+        self.outbox.0.lock().push(Sent::Probe(id.get()));
     }
 
     fn active_since(&self, _: u64) -> Option<Instant> {
@@ -117,7 +118,7 @@ impl Running {
         for (_, to, arrived) in
             self.snapshots_sent.extract_if(.., |(due_step, ..)| *due_step <= world.step)
         {
-            self.member.state.raft.send(Event::SnapshotSent(to, arrived));
+            self.member.state.raft.send(Event::SnapshotSent(raft_id(to), arrived));
         }
         Ok(calls)
     }
@@ -137,7 +138,7 @@ impl Running {
         if world.network.send(packet, world.step, delay_steps, &mut rng).is_none() {
             world.checks().outcome.lost_messages += 1;
             if rng.chance(30) {
-                self.member.state.raft.send(Event::Unreachable(to));
+                self.member.state.raft.send(Event::Unreachable(raft_id(to)));
             }
         }
     }

@@ -161,9 +161,11 @@ impl Maintenance for MaintenanceService {
         if target.is_none_or(|target| target.is_learner) {
             return Err(Error::BadLeaderTransferee.into());
         }
+        // Raft ignores a member with ID 0, so in etcd a transfer to it times out.
+        let target = MemberId::new(request.target_id).ok_or(Error::TimeoutLeaderTransfer)?;
         let timeout = self.member.config.request_timeout();
-        if request.target_id != self.member.member_id.get()
-            && !peers::transfer_leadership(&self.member, request.target_id, timeout).await
+        if target != self.member.member_id
+            && !peers::transfer_leadership(&self.member, target, timeout).await
         {
             return Err(Error::TimeoutLeaderTransfer.into());
         }

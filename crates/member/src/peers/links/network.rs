@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use etched_proto::MemberId;
 use etched_proto::raftpb::Message;
 use etched_storage::View;
 use etched_transport::Transport;
@@ -19,7 +20,7 @@ pub trait Network: Send + Sync {
 
     /// Sends a member a probe that is too large for a single packet. Unless the probe is lost, the raft thread later
     /// receives [`Event::Probed`](crate::raft::interface::event::Event::Probed).
-    fn probe_large(&self, _id: u64) {}
+    fn probe_large(&self, _id: MemberId) {}
 
     /// Returns the time since which the peer has been continuously connected.
     fn active_since(&self, id: u64) -> Option<Instant>;

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use etched_consensus::ConfChange;
+use etched_proto::MemberId;
 use etched_proto::raftpb::Message;
 use tokio::sync::oneshot;
 
@@ -31,21 +32,21 @@ pub enum Event {
     /// A raft message of another member.
     Message(Box<Message>),
     /// A message to the given peer was lost.
-    Unreachable(u64),
+    Unreachable(MemberId),
     /// The given peer's process appears to have exited.
-    Down(u64),
+    Down(MemberId),
     /// The given peer opened a new stream.
-    Connected(u64),
+    Connected(MemberId),
     /// The round-trip time of a large probe to the given peer, or `None` if the probe was rejected.
-    Probed(u64, Option<std::time::Duration>),
+    Probed(MemberId, Option<std::time::Duration>),
     /// A snapshot transfer to the given peer finished. The flag is true on success.
-    SnapshotSent(u64, bool),
+    SnapshotSent(MemberId, bool),
     /// Transfer leadership to the given member.
-    Transfer(u64),
+    Transfer(MemberId),
     /// Like `Transfer`, but prefers another member if the given one avoids leadership.
-    Resign(u64),
+    Resign(MemberId),
     /// Requests the last log index of each member. The response is `None` if this member is not the leader.
-    Matched(oneshot::Sender<Option<Vec<(u64, u64)>>>),
+    Matched(oneshot::Sender<Option<Vec<(MemberId, u64)>>>),
     /// Records up to this revision are visible in the database file.
     Flushed(etched_mvcc::Revision),
     /// All appends up to and including this sequence number are on disk.

@@ -28,6 +28,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
+use crate::host::raft_id;
 use crate::http1;
 use crate::pipe::{Port, Route};
 use crate::snapshots::{self, Body};
@@ -356,11 +357,11 @@ impl Wires {
                             .expect("the thread does not panic")
                             .is_err()
                     });
-                    sender.raft.send(Event::SnapshotSent(message.to(), to.is_some()));
+                    sender.raft.send(Event::SnapshotSent(raft_id(message.to()), to.is_some()));
                 }
                 match to {
                     Some(to) => to.receive(message),
-                    None => sender.raft.send(Event::Unreachable(message.to())),
+                    None => sender.raft.send(Event::Unreachable(raft_id(message.to()))),
                 }
             }
         });

@@ -30,6 +30,7 @@ use etched_member::start::{tasks, visibility};
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 use etched_member::{leases, network_thread};
+use etched_proto::MemberId;
 use etched_sim::SimDisk;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet, spawn_local};
@@ -41,7 +42,7 @@ use super::network::{Listener, Peer, Streams};
 use super::plan::Fault;
 use super::startup::Process;
 use super::world::World;
-use crate::host::{BoxError, Member, THREADS};
+use crate::host::{BoxError, Member, THREADS, raft_id};
 use crate::pipe::Port;
 
 /// The longest time between two turns of a member's threads.
@@ -487,10 +488,10 @@ impl Server {
         self.world.wires.dial(peer);
         let connected = run.streams.connected();
         for id in connected.difference(&run.connected) {
-            state.raft.send(Event::Connected(*id));
+            state.raft.send(Event::Connected(raft_id(*id)));
         }
         for id in run.connected.difference(&connected) {
-            state.raft.send(Event::Down(*id));
+            state.raft.send(Event::Down(raft_id(*id)));
         }
         run.connected = connected;
     }
@@ -499,7 +500,7 @@ impl Server {
     fn record_election(&self, run: &mut Run) {
         let Some(node) = run.member.as_ref().map(|member| member.node()) else { return };
         let term = node.term();
-        let leader = node.leader();
+        let leader = node.leader().map_or(0, MemberId::get);
         if std::mem::replace(&mut run.election, (term, leader)) != (term, leader) {
             self.world.log(format_args!("m{} is in term {term}, led by {leader:x}", self.number));
         }
