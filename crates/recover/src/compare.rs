@@ -10,6 +10,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use etched_proto::MemberId;
+
 use crate::directory::{Alarm, Directory, MemberRole};
 
 /// Tolerance for comparing modification times. Followers write slightly later than the leader, and copies are made at
@@ -145,7 +147,7 @@ fn missing_voters<'d>(
 ) -> (Vec<u64>, bool) {
     let present: BTreeSet<u64> = directories
         .filter(|directory| !directory.is_log_truncated)
-        .map(|directory| directory.member_id)
+        .map(|directory| directory.member_id.map_or(0, MemberId::get))
         .collect();
     let missing = |voters: &BTreeSet<u64>| voters - &present;
     let is_majority_missing = |voters: &&BTreeSet<u64>| missing(voters).len() > voters.len() / 2;
@@ -199,7 +201,7 @@ mod tests {
             path: format!("{member_id}").into(),
             software: Software::Etched,
             has_log: true,
-            member_id,
+            member_id: MemberId::new(member_id),
             standing: MemberRole::Voter,
             cluster_id: 7,
             names: [(1, "a".to_owned()), (2, "b".to_owned()), (3, String::new())].into(),
@@ -234,14 +236,14 @@ mod tests {
 
     #[test]
     fn member_with_corrupt_alarm_is_chosen_only_as_last_resort() {
-        let alarm = Alarm::Corrupt(1);
+        let alarm = Alarm::Corrupt(MemberId::new(1));
         let corrupt = Directory { alarms: vec![alarm], ..member(1, &[1, 1, 1], 3) };
         // The healthy member does not even have the entry that raised the alarm.
         let found = compare(&[corrupt.clone(), member(2, &[1, 1], 2)])
             .expect("the directories belong to one cluster");
         assert_eq!((found.best, found.may_miss_writes), (1, true));
         assert_eq!(found.notes, [Note::Corrupt(0), Note::Alarm(alarm)]);
-        let equal = Directory { member_id: 2, ..corrupt.clone() };
+        let equal = Directory { member_id: MemberId::new(2), ..corrupt.clone() };
         let found =
             compare(&[corrupt.clone(), equal]).expect("the directories belong to one cluster");
         assert_eq!((found.best, found.may_miss_writes), (1, false));

@@ -15,6 +15,7 @@ use etched_datadir::paths::{LOST_ENTRIES, OUTVOTED, Paths, resolved};
 use etched_datadir::restore::{self, Restore};
 use etched_datadir::takeover::members;
 use etched_mvcc::Record;
+use etched_proto::MemberId;
 use etched_proto::etcdserverpb::{AlarmMember, AlarmType};
 use etched_proto::mvccpb::KeyValue;
 use etched_storage::{Applied, Commit, Table};
@@ -51,8 +52,8 @@ pub enum MemberRole {
 /// An alarm of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Alarm {
-    /// This member's data differs from its peers'. The ID is 0 if the cluster could not tell which member is wrong.
-    Corrupt(u64),
+    /// This member's data differs from its peers'. `None` if the cluster could not tell which member is wrong.
+    Corrupt(Option<MemberId>),
     /// This member has reached its quota.
     NoSpace(u64),
 }
@@ -60,7 +61,7 @@ pub enum Alarm {
 impl Alarm {
     fn from_proto(alarm: &AlarmMember) -> Option<Self> {
         match alarm.alarm() {
-            AlarmType::Corrupt => Some(Self::Corrupt(alarm.member_id)),
+            AlarmType::Corrupt => Some(Self::Corrupt(MemberId::new(alarm.member_id))),
             AlarmType::Nospace => Some(Self::NoSpace(alarm.member_id)),
             AlarmType::None => None,
         }
@@ -76,8 +77,8 @@ pub struct Directory {
     pub software: Software,
     /// Whether the WAL was read. Without the WAL, the member ID and the cluster ID are unknown.
     pub has_log: bool,
-    /// The ID of the member that owns the directory.
-    pub member_id: u64,
+    /// The ID of the member that owns the directory. Only the log records it.
+    pub member_id: Option<MemberId>,
     /// The member's role.
     pub standing: MemberRole,
     /// The cluster ID.
@@ -233,11 +234,12 @@ impl OpenDirectory {
         let software = self.file.software();
         let Self { applied, log, replayed, .. } = self;
         let paths = Paths::below(path, None);
-        let own_member = replayed.cluster.members.get(&log.member_id);
+        let own_id = log.member_id.map_or(0, MemberId::get);
+        let own_member = replayed.cluster.members.get(&own_id);
         let standing = match own_member {
             Some(member) if member.is_learner => MemberRole::Learner,
             Some(_) => MemberRole::Voter,
-            None if replayed.cluster.removed.contains(&log.member_id) => MemberRole::Removed,
+            None if replayed.cluster.removed.contains(&own_id) => MemberRole::Removed,
             None => MemberRole::Unknown,
         };
         let names = replayed.cluster.members.into_values().map(|member| (member.id, member.name));
@@ -354,10 +356,10 @@ pub fn recover(
         return Err(RecoverError::Changed);
     }
     // Drop CORRUPT alarms of other members, whose data is not part of the new cluster.
-    let is_other_member = |id| directory.has_log && id != 0 && id != directory.member_id;
+    let is_other_member = |id| directory.has_log && Some(id) != directory.member_id;
     let cleared_alarms = opened.replayed.alarms.iter();
     let cleared_alarms = cleared_alarms.filter(
-        |(_, alarm)| matches!(Alarm::from_proto(alarm), Some(Alarm::Corrupt(id)) if is_other_member(id)),
+        |(_, alarm)| matches!(Alarm::from_proto(alarm), Some(Alarm::Corrupt(Some(id))) if is_other_member(id)),
     );
     let ended_alarms = cleared_alarms.map(|(row, _)| row.clone()).collect();
     let contents = Contents { file: &opened.file, changes: &opened.replayed.changes, ended_alarms };

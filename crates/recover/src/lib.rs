@@ -29,4 +29,5 @@ pub use compare::{Comparison, Incomparable, Note, compare};
 pub use directory::{Alarm, Directory, MemberRole, Position, recover};
 pub use error::{ReadError, RecoverError};
 pub use etcd_hash::hash_etcd_database;
+pub use etched_proto::MemberId;
 pub use state_file::Software;

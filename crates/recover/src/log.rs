@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::SystemTime;
 
+use etched_proto::MemberId;
 use etched_proto::etcdserverpb::Metadata;
 use etched_storage::Applied;
 use etched_wal::disk::RealDisk;
@@ -13,7 +14,7 @@ use crate::error::{ReadError, io_error};
 
 /// The contents of a log.
 pub(crate) struct Log {
-    pub(crate) member_id: u64,
+    pub(crate) member_id: Option<MemberId>,
     pub(crate) cluster_id: u64,
     pub(crate) hard_state: HardState,
     pub(crate) terms: Terms,
@@ -32,7 +33,7 @@ impl Log {
     /// Returns a placeholder for a lost WAL. `applied` is the database's applied index and term.
     pub(crate) fn lost(applied: Applied) -> Self {
         Self {
-            member_id: 0,
+            member_id: None,
             cluster_id: 0,
             hard_state: HardState::default(),
             terms: Terms::new((applied.index, applied.term), &[]),
@@ -70,7 +71,7 @@ impl Log {
         let mut later = contents.entries;
         later.retain(|entry| entry.index > applied.index);
         Ok(Self {
-            member_id: metadata.node_id.unwrap_or_default(),
+            member_id: metadata.node_id.and_then(MemberId::new),
             cluster_id: metadata.cluster_id.unwrap_or_default(),
             hard_state,
             terms,

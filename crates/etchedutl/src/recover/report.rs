@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use etched_cli::go_values::with_go_error_texts;
-use etched_recover::{Alarm, Comparison, Directory, Incomparable, MemberRole, Note, Software};
+use etched_recover::{
+    Alarm, Comparison, Directory, Incomparable, MemberId, MemberRole, Note, Software,
+};
 use jiff::Timestamp;
 use serde::Serialize;
 
@@ -224,7 +226,8 @@ impl Row {
 
 impl Member {
     fn new(directory: &Directory, committed_index: Option<u64>) -> Self {
-        let name = directory.names.get(&directory.member_id);
+        let member_id = directory.member_id.map_or(0, MemberId::get);
+        let name = directory.names.get(&member_id);
         Self {
             software: match directory.software {
                 Software::Etcd => "etcd",
@@ -232,7 +235,7 @@ impl Member {
             },
             has_log: directory.has_log,
             name: name.cloned().unwrap_or_default(),
-            member_id: directory.member_id,
+            member_id,
             cluster_id: directory.cluster_id,
             standing: match directory.standing {
                 MemberRole::Voter => "voter",
@@ -340,17 +343,17 @@ fn note(note: Note, directories: &[Directory], best: &Directory) -> String {
         Note::Corrupt(position) => {
             format!("{} is not used, because its member has a CORRUPT alarm", path(position))
         }
-        Note::Alarm(Alarm::Corrupt(id)) if id == 0 || id == best.member_id || !best.has_log => {
+        Note::Alarm(Alarm::Corrupt(Some(id))) if best.has_log && best.member_id != Some(id) => {
+            format!(
+                "member {} has a CORRUPT alarm; the new cluster will not inherit it",
+                best.member_name(id.get())
+            )
+        }
+        Note::Alarm(Alarm::Corrupt(_)) => {
             format!(
                 "the cluster has a CORRUPT alarm, and the data in {} may be the damaged copy; prefer another member \
              or a backup. A cluster recovered from this directory rejects requests until you disarm the alarm",
                 best.path.display()
-            )
-        }
-        Note::Alarm(Alarm::Corrupt(id)) => {
-            format!(
-                "member {} has a CORRUPT alarm; the new cluster will not inherit it",
-                best.member_name(id)
             )
         }
         Note::Alarm(Alarm::NoSpace(id)) => format!(
