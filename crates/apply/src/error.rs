@@ -1,6 +1,8 @@
 //! etcd's request errors, each with its gRPC code and message. Protocol-level gRPC errors, such as those for invalid
 //! headers, are defined in `etched_api`.
 
+use std::fmt;
+
 use etched_cluster::conf_change::MembershipError;
 
 /// The gRPC codes of errors.
@@ -178,11 +180,33 @@ errors! {
     VerifyOnly => Unknown, "auth: token signing attempted with verify-only key";
 }
 
+impl fmt::Display for Error {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(self.status().1)
+    }
+}
+
+impl std::error::Error for Error {}
+
 #[cfg(feature = "tonic")]
 impl From<Error> for tonic::Status {
     fn from(error: Error) -> Self {
-        let (code, text) = error.status();
-        Self::new((code as i32).into(), text)
+        error.to_status_with_code((error.status().0 as i32).into())
+    }
+}
+
+#[cfg(feature = "tonic")]
+impl Error {
+    /// Converts the error to a status with its usual message, but with the given code.
+    pub fn to_status_with_code(self, code: tonic::Code) -> tonic::Status {
+        let mut status = tonic::Status::new(code, self.status().1);
+        status.set_source(std::sync::Arc::new(self));
+        status
+    }
+
+    /// Returns the error from which `status` was created. A status that was decoded from headers has none.
+    pub fn from_status(status: &tonic::Status) -> Option<Self> {
+        std::error::Error::source(status)?.downcast_ref().copied()
     }
 }
 

@@ -144,6 +144,10 @@ fn route(
 
 /// Returns the next message with its length prefix, or `None` once the call has succeeded.
 async fn next_message(response: &mut Response<tonic::body::Body>) -> Result<Option<Bytes>, Status> {
+    // Prefer the handler's own status to its copy in the headers, because only the original holds the typed error.
+    if let Some(status) = response.extensions_mut().remove::<Status>() {
+        return Err(status);
+    }
     let end = |headers: &HeaderMap| {
         let error = Status::from_header_map(headers).filter(|status| status.code() != Code::Ok);
         error.map_or(Ok(None), Err)
@@ -151,5 +155,19 @@ async fn next_message(response: &mut Response<tonic::body::Body>) -> Result<Opti
     match response.body_mut().frame().await.transpose()? {
         Some(frame) => frame.trailers_ref().map_or_else(|| Ok(frame.data_ref().cloned()), end),
         None => end(response.headers()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use etched_apply::error::Error;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn error_of_a_handler_keeps_its_type() {
+        let mut response = Status::from(Error::NoSpace).into_http();
+        let status = next_message(&mut response).await.expect_err("the handler has failed");
+        assert_eq!(Error::from_status(&status), Some(Error::NoSpace));
     }
 }

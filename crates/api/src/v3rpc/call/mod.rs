@@ -197,7 +197,7 @@ impl Call {
     /// Returns the error `status`. If the error is "no space", first waits until the NOSPACE alarm is raised, so that
     /// the rejected client can see the alarm.
     async fn refuse_after_alarm(&self, status: Status) -> Result<Framed, Status> {
-        if status.message() == Error::NoSpace.status().1 {
+        if Error::from_status(&status) == Some(Error::NoSpace) {
             self.frontend.latest().member.alarms.wait_for_nospace_alarm().await;
         }
         Err(status)

@@ -224,7 +224,7 @@ pub(super) fn on_failure(call: &Call, status: &Status, response: &mut Response<B
     let member = &call.frontend.latest().member;
     let is_go = call.client == Client::Go;
     let is_stream = matches!(call.method, Watch | LeaseKeepAlive | RangeStream | Observe);
-    if (is_stream || !is_go) && status.message() == Error::Redirect.status().1 {
+    if (is_stream || !is_go) && Error::from_status(status) == Some(Error::Redirect) {
         response.extensions_mut().insert(RefusedStream);
     }
     let may_send_goaway = || {

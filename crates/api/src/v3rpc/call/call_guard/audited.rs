@@ -92,8 +92,8 @@ pub(super) fn origin(
     Origin { user: authorizer.caller_name(credentials), address }
 }
 
-/// Whether a write that failed with this status may still be applied. Errors are matched by message, because the lock
-/// and election services report them with a different code.
+/// Whether a write that failed with this status may still be applied. The code alone does not tell, because the lock
+/// and election services report most errors as Unknown.
 fn is_outcome_unknown(status: &Status) -> bool {
     let ambiguous = [
         Error::Timeout,
@@ -103,5 +103,5 @@ fn is_outcome_unknown(status: &Status) -> bool {
         Error::Stopped,
     ];
     matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded)
-        || ambiguous.iter().any(|error| error.status().1 == status.message())
+        || Error::from_status(status).is_some_and(|error| ambiguous.contains(&error))
 }

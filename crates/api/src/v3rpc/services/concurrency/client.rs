@@ -202,17 +202,12 @@ pub(super) fn respond<T>(result: Result<T, Status>) -> Reply<T> {
 /// Converts an error into the status that these services return, which is usually Unknown. The shutdown error keeps its
 /// code, because in that case etcd just closes the connection.
 pub(super) fn to_service_status(status: &Status) -> Status {
-    let is_error = |error: Error| {
-        let (code, text) = error.status();
-        (status.code() as i32, status.message()) == (code as i32, text)
-    };
-    if is_error(Error::Timeout) {
-        return etched_net::grpc::deadline_exceeded();
-    }
-    match status.code() {
-        _ if is_error(Error::Stopped) => status.clone(),
-        Code::DeadlineExceeded => status.clone(),
-        _ => Status::unknown(status.message()),
+    match Error::from_status(status) {
+        Some(Error::Timeout) => etched_net::grpc::deadline_exceeded(),
+        Some(Error::Stopped) => status.clone(),
+        _ if status.code() == Code::DeadlineExceeded => status.clone(),
+        Some(error) => error.to_status_with_code(Code::Unknown),
+        None => Status::unknown(status.message()),
     }
 }
 
@@ -227,6 +222,20 @@ mod tests {
         assert_eq!(key(b"", i64::MAX), "/7fffffffffffffff");
         assert_eq!(key(b"n/", -1), "n//-1");
         assert_eq!(key(b"n", i64::MIN), "n/-8000000000000000");
+    }
+
+    #[test]
+    fn service_status_changes_the_code_but_keeps_the_error() {
+        for (error, code) in [
+            (Error::TimeoutLeaderFail, Code::Unknown),
+            (Error::Stopped, Code::Unavailable),
+            (Error::DeadlineExceeded, Code::DeadlineExceeded),
+        ] {
+            let status = to_service_status(&error.into());
+            assert_eq!((status.code(), status.message()), (code, error.status().1));
+            assert_eq!(Error::from_status(&status), Some(error));
+        }
+        assert_eq!(to_service_status(&Error::Timeout.into()).code(), Code::DeadlineExceeded);
     }
 
     #[test]
