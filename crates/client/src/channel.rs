@@ -23,7 +23,7 @@ use tonic::{Status, Streaming};
 
 use crate::access::Timeouts;
 use crate::endpoint::Endpoint;
-use crate::error::{Error, NoResponse};
+use crate::error::{Error, NoResponse, Outage};
 
 /// Default timeout for a short request.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -134,7 +134,9 @@ impl Channel {
                 return Err(match status.into() {
                     Error::Refused(reason) => Error::Login(reason),
                     // etcd returns no specific status code for a user who was created without a password.
-                    Error::Unavailable(reason) if reason.contains("authentication failed") => {
+                    Error::Unavailable(Outage::Other(reason))
+                        if reason.contains("authentication failed") =>
+                    {
                         Error::Login(reason)
                     }
                     error => error,
@@ -142,7 +144,7 @@ impl Channel {
             }
         };
         let token = HeaderValue::from_str(&token);
-        self.token = Some(token.map_err(|error| Error::Unavailable(error.to_string()))?);
+        self.token = Some(token.map_err(Error::unavailable)?);
         Ok(())
     }
 

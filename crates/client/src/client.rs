@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use crate::access::{ClientConfig, Timeouts};
 use crate::channel::{Channel, ClusterStatus};
 use crate::endpoint::Endpoint;
-use crate::error::{Error, NO_RESPONSE};
+use crate::error::{Error, Outage};
 
 /// The HTTP/2 client preface, followed by an empty SETTINGS frame.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -71,8 +71,7 @@ impl Client {
     /// There are no endpoints.
     pub fn current(&self) -> Result<&Arc<Endpoint>, Error> {
         let at = self.current.load(Ordering::Relaxed).checked_rem(self.endpoints.len());
-        at.map(|at| &self.endpoints[at])
-            .ok_or(Error::Unavailable("there are no endpoints".to_owned()))
+        at.map(|at| &self.endpoints[at]).ok_or_else(|| Error::unavailable("there are no endpoints"))
     }
 
     /// Advances to the next endpoint, which later connection attempts try first.
@@ -102,7 +101,7 @@ impl Client {
     /// # Errors
     /// As [`connect`](Self::connect).
     pub async fn reconnect_to_any(&self, login: &Channel) -> Result<Channel, Error> {
-        let mut last_error = Error::Unavailable(NO_RESPONSE.to_owned());
+        let mut last_error = Error::Unavailable(Outage::NoResponse);
         for _ in 0..self.endpoints.len() {
             let endpoint = self.current()?;
             let attempt = async {
@@ -111,7 +110,7 @@ impl Client {
             };
             match attempt.await {
                 Err(error) => {
-                    last_error = Error::Unavailable(format!("{}: {error}", endpoint.authority))
+                    last_error = Error::unavailable(format!("{}: {error}", endpoint.authority))
                 }
                 connected => return connected,
             }
@@ -139,16 +138,16 @@ impl Client {
                 let channel = self.open(endpoint).await?;
                 Ok((channel.clone(), check(channel).await?))
             };
-            let reason = match attempt.await {
-                Err(Error::Unavailable(reason)) => reason,
+            let error = match attempt.await {
+                Err(error @ Error::Unavailable(_)) => error,
                 done => return done,
             };
             self.fail_over();
             if !matches!(reported_error, Some(Error::Tls { .. })) {
                 let at = |reason| format!("{}: {reason}", endpoint.authority);
-                reported_error = Some(match self.diagnose_tls(endpoint, &reason).await {
+                reported_error = Some(match self.diagnose_tls(endpoint, &error).await {
                     Some((reason, hint)) => Error::Tls { reason: at(reason), hint },
-                    None => Error::Unavailable(at(reason)),
+                    None => Error::unavailable(at(error.to_string())),
                 });
             }
         }
@@ -198,8 +197,8 @@ impl Client {
     pub async fn dial(&self, endpoint: &Arc<Endpoint>) -> Result<Channel, Error> {
         let connecting = Channel::open(Arc::clone(endpoint), &self.tls, self.timeouts);
         let opened = timeout(self.timeouts.dial, connecting).await;
-        let opened = opened.map_err(|_| Error::Unavailable(NO_RESPONSE.to_owned()))?;
-        opened.map_err(|error| Error::Unavailable(error.to_string()))
+        let opened = opened.map_err(|_| Error::Unavailable(Outage::NoResponse))?;
+        opened.map_err(Error::unavailable)
     }
 
     /// Opens an extra connection to find out whether an endpoint failed because of TLS. The error of the failed request
@@ -208,11 +207,14 @@ impl Client {
     pub async fn diagnose_tls(
         &self,
         endpoint: &Endpoint,
-        reason: &str,
+        error: &Error,
     ) -> Option<(String, &'static str)> {
         // These errors are not caused by TLS. A TLS misconfiguration closes the connection, whereas a member without a
         // quorum either returns an error or does not respond.
-        if reason == NO_RESPONSE || reason.starts_with("etcdserver:") || reason.contains("deadline")
+        let reason = error.to_string();
+        if matches!(error, Error::Unavailable(Outage::NoResponse))
+            || reason.starts_with("etcdserver:")
+            || reason.contains("deadline")
         {
             return None;
         }

@@ -5,8 +5,6 @@ use std::sync::Arc;
 
 use tonic::{Code, Status};
 
-/// The error text for a timeout.
-pub(crate) const NO_RESPONSE: &str = "no answer";
 /// etcd's error messages for a token problem that a new login fixes.
 const INVALID_TOKEN: [&str; 3] = ["revision of auth store is old", NO_USER, "invalid auth token"];
 /// Suffix of etcd's error for an unauthenticated client.
@@ -23,7 +21,7 @@ const TOO_LARGE: [&str; 2] =
 pub enum Error {
     /// The connection or the member was lost. Another attempt may succeed.
     #[error("{0}")]
-    Unavailable(String),
+    Unavailable(Outage),
     /// The TLS settings do not match the server's. `hint` names the flags to check.
     #[error("{reason}; {hint}")]
     Tls { reason: String, hint: &'static str },
@@ -41,12 +39,28 @@ pub enum Error {
     Refused(String),
 }
 
+/// The reason for [`Error::Unavailable`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Outage {
+    /// The client's own timeout has expired.
+    #[error("{}", NoResponse)]
+    NoResponse,
+    /// Any other failure, as the server or the connection reported it.
+    #[error("{0}")]
+    Other(String),
+}
+
 impl Error {
+    /// Creates an [`Error::Unavailable`] for a failure other than the client's own timeout.
+    pub fn unavailable(reason: impl ToString) -> Self {
+        Self::Unavailable(Outage::Other(reason.to_string()))
+    }
+
     /// Classifies the cancel reason of a watch. etcd sends only text, which may start with a gRPC status code.
     pub fn from_cancel_reason(reason: &str) -> Self {
         let description = reason.rsplit("desc = ").next().unwrap_or(reason);
         match Self::from(Status::unknown(description)) {
-            Self::Unavailable(_) => Self::Unavailable(format!("the watch was canceled: {reason}")),
+            Self::Unavailable(_) => Self::unavailable(format!("the watch was canceled: {reason}")),
             error => error,
         }
     }
@@ -62,26 +76,27 @@ impl From<Status> for Error {
         let message = status.message().to_owned();
         // For some requests, etcd returns the right message but the code `Unknown`.
         match status.code() {
+            _ if NoResponse::caused(&status) => Self::Unavailable(Outage::NoResponse),
             Code::PermissionDenied => Self::PermissionDenied(message),
             _ if message.ends_with(DENIED) => Self::PermissionDenied(message),
             Code::Unauthenticated => Self::Unauthenticated(message),
             _ if INVALID_TOKEN.iter().any(|text| message.ends_with(text)) => {
                 Self::Unauthenticated(message)
             }
-            _ if message.ends_with(LEARNER) => Self::Unavailable(message),
+            _ if message.ends_with(LEARNER) => Self::unavailable(message),
             Code::InvalidArgument
             | Code::NotFound
             | Code::FailedPrecondition
             | Code::OutOfRange
             | Code::Unimplemented => Self::Refused(message),
-            _ => Self::Unavailable(message),
+            _ => Self::unavailable(message),
         }
     }
 }
 
 /// A request timed out on the client, before the server responded.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
-#[error("{}", NO_RESPONSE)]
+#[error("no answer")]
 pub struct NoResponse;
 
 impl NoResponse {
@@ -116,7 +131,9 @@ mod tests {
         let timeout = Status::from(NoResponse);
         assert!(NoResponse::caused(&timeout));
         assert!(!NoResponse::caused(&Status::unavailable(timeout.message())));
-        assert!(matches!(timeout.into(), Error::Unavailable(_)));
+        let error = Error::from(timeout);
+        assert_eq!(error, Error::Unavailable(Outage::NoResponse));
+        assert_eq!(error.to_string(), "no answer");
     }
 
     #[test]

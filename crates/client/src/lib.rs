@@ -20,6 +20,6 @@ mod watch;
 pub use access::{ClientConfig, Timeouts};
 pub use channel::{Channel, ClusterStatus};
 pub use client::Client;
-pub use error::{Error, NoResponse, is_too_large};
+pub use error::{Error, NoResponse, Outage, is_too_large};
 pub use etched_transport::connect_tcp;
 pub use watch::{Watch, WatchError};

@@ -76,7 +76,7 @@ impl Watch {
                 Error::from_cancel_reason(&response.cancel_reason)
             }
             Ok(Some(response)) => return Ok(response),
-            Ok(None) => Error::Unavailable("the watch has ended".to_owned()),
+            Ok(None) => Error::unavailable("the watch has ended"),
             Err(status) => status.into(),
         };
         Err(WatchError::Failed(error))

@@ -109,7 +109,7 @@ impl From<Status> for StoreError {
             Error::Unavailable(_) if is_connection_lost(&status) => {
                 Self::Unreachable("the connection was lost".to_owned())
             }
-            Error::Unavailable(text) => Self::refused(&text),
+            Error::Unavailable(outage) => Self::refused(&outage.to_string()),
             error => error.into(),
         })
     }

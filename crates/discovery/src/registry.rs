@@ -61,11 +61,10 @@ impl Registry {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let share = remaining / u32::try_from(remaining_endpoints).unwrap_or(u32::MAX);
             let response = timeout(share, async { Ok(call(self.connect().await?).await?) }).await;
-            last = match response
-                .unwrap_or_else(|_| Err(Error::Unavailable(DEADLINE_EXCEEDED.to_owned())))
-            {
+            last = match response.unwrap_or_else(|_| Err(Error::unavailable(DEADLINE_EXCEEDED))) {
                 Ok(response) => return Ok(response.into_inner()),
-                Err(Error::Unavailable(reason) | Error::Tls { reason, .. }) => reason,
+                Err(Error::Unavailable(outage)) => outage.to_string(),
+                Err(Error::Tls { reason, .. }) => reason,
                 Err(Error::Unauthenticated(reason)) => {
                     self.token = None;
                     return Err(ServiceError(reason));

@@ -105,18 +105,17 @@ impl Prober {
         let tls = self.client.tls();
         let timeouts = self.client.timeouts();
         loop {
-            let reason = match Channel::open(Arc::clone(&self.endpoint), tls, timeouts).await {
-                Ok(channel) => Some(self.call(channel).await.to_string()),
+            let error = match Channel::open(Arc::clone(&self.endpoint), tls, timeouts).await {
+                Ok(channel) => Some(self.call(channel).await),
                 Err(error) if error.kind() == ErrorKind::ConnectionRefused => None,
-                Err(error) => Some(error.to_string()),
+                Err(error) => Some(Error::unavailable(error)),
             };
-            let failure = reason
-                .as_deref()
-                .map_or(Failure::Refused, |reason| Failure::Other(printable(reason)));
+            let failure = error
+                .as_ref()
+                .map_or(Failure::Refused, |error| Failure::Other(printable(&error.to_string())));
             self.update(|probe| (probe.failure, probe.has_responded) = (Some(failure), false));
-            if let Some(reason) = reason
-                && let Some((reason, hint)) =
-                    self.client.diagnose_tls(&self.endpoint, &reason).await
+            if let Some(error) = error
+                && let Some((reason, hint)) = self.client.diagnose_tls(&self.endpoint, &error).await
             {
                 let failure = Failure::Tls(format!("{}; {hint}", printable(&reason)));
                 // Do not retry, because each further attempt would add a warning to the member's log.
