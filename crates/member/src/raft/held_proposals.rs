@@ -31,6 +31,13 @@ impl HeldProposals {
         fits
     }
 
+    /// Treats all proposals as if they had arrived at `now`.
+    pub(super) fn restart_timeouts(&mut self, now: Instant) {
+        for (since, _) in &mut self.messages {
+            *since = now;
+        }
+    }
+
     /// Removes and returns the oldest proposal that has waited for less than `timeout`, and drops older ones.
     pub(super) fn pop(&mut self, now: Instant, timeout: Duration) -> Option<Message> {
         while !self.messages.is_empty() {

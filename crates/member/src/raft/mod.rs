@@ -337,7 +337,10 @@ impl<D: Disk> RaftThread<D> {
         let has_more = self.submit_to_apply(output.committed)?;
         for state in output.read_states {
             // Round ids increase, so any round from `check.round` onward confirms the leadership.
-            self.leadership_check.take_if(|check| state.id >= check.round);
+            if self.leadership_check.take_if(|check| state.id >= check.round).is_some() {
+                // As in etcd, a leader that survives a pause accepts all proposals, including those sent during it.
+                self.forwarded.restart_timeouts(clock::now());
+            }
             self.waits.on_read_index(state.index);
             let readers = self.reads.confirm(state.id);
             self.complete_reads(state.index, readers);

@@ -205,7 +205,8 @@ impl<D: Disk> RaftThread<D> {
         if self.accepts_forwarded() || is_stale {
             return self.step_proposal(message);
         }
-        // After a pause, the message may have waited since the pause began.
+        // After a pause, the message may have waited since the pause began. It must not reach another leader long after
+        // its client has timed out.
         let since = self.leadership_check.map_or_else(clock::now, |check| check.since);
         if !self.forwarded.hold(message, since, self.member.raft.budgets.held_proposals) {
             self.dropped.count(Reason::TooManyHeld);

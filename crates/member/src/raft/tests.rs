@@ -264,6 +264,32 @@ async fn paused_leader_confirms_leadership_before_expiring_leases() {
     assert_eq!(raft_thread.next_batch.len(), 1, "the expired lease is revoked");
 }
 
+/// A paused leader cannot tell a new proposal from one that has waited in a socket since the pause began.
+#[tokio::test(start_paused = true)]
+async fn leader_confirmed_after_a_long_pause_accepts_forwarded_proposals() {
+    let config = Config { max_learners: 2, ..testing::config() };
+    let parts = testing::start_as(&SimDisk::new(), config).expect("the member starts");
+    let mut raft_thread = parts.raft_thread;
+    change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
+    raft_thread.advance(clock::now()).expect("the disk works");
+    tokio::time::advance(MINUTE).await;
+    let to = Some(raft_thread.member.member_id.get());
+    let proposal = raftpb::Message { to, ..proposed_addition(9, 10) };
+    assert!(raft_thread.member.peers.incoming.try_add(&proposal));
+    // The leader is the only voter, so it confirms its leadership in its next turn.
+    raft_thread.check_leadership_after_pause();
+    raft_thread.on_event(Event::Message(Box::new(proposal))).expect("the disk works");
+    assert!(!raft_thread.forwarded.is_empty(), "the proposal waits for the confirmation");
+
+    let now = clock::now();
+    raft_thread.advance(now).expect("the disk works");
+    put(&mut raft_thread);
+    raft_thread.advance(now).expect("the disk works");
+    let end = raft_thread.applied + 10;
+    write_until(&mut raft_thread, now, |raft_thread| raft_thread.applied >= end);
+    assert!(raft_thread.member.cluster.read().members.contains_key(&10));
+}
+
 /// The quota can be used up by clients of another member that has a higher quota.
 #[test]
 fn applied_writes_over_the_local_quota_raise_nospace() {
