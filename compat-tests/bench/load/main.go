@@ -6,6 +6,7 @@
 //	fill                   every key once, or many in one Txn with -batch
 //	page pages all stream keysonly countonly      reading many keys
 //	watch resume           events
+//	watch-delay            the delay of events that share their connection with large lists
 //	progress               requests for progress, as an apiserver makes them, beside puts
 //	keepalive expire       leases
 //	compact defrag churn   upkeep of the store under a load
@@ -77,13 +78,14 @@ type report struct {
 	Parts   []part             `json:"parts"`
 	Values  map[string]float64 `json:"values,omitempty"`
 	Curve   []sample           `json:"curve,omitempty"`
+	Notes   []string           `json:"notes,omitempty"`
 }
 
 var commands = map[string]func(context.Context, *bench) error{
 	"put": runPut, "get": runGet, "txn": runTxn, "compare": runCompare, "fill": runFill,
 	"page": runPage, "pages": runPages, "all": runAll, "stream": runStream,
 	"keysonly": runKeysOnly, "countonly": runCountOnly,
-	"watch": runWatch, "resume": runResume, "progress": runProgress,
+	"watch": runWatch, "resume": runResume, "progress": runProgress, "watch-delay": runWatchDelay,
 	"keepalive": runKeepAlive, "expire": runExpire,
 	"compact": runCompact, "defrag": runDefragment, "churn": runChurn,
 	"overwrite": runOverwrite, "quota": runQuota, "shrink": runShrink, "learner": runLearner, "joined": runJoined,

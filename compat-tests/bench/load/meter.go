@@ -110,7 +110,6 @@ func (m *meter) stop(name string, o *outcome) (part, error) {
 	if o.first != nil {
 		p.FirstError = o.first.Error()
 	}
-	milliseconds := func(d time.Duration) float64 { return float64(d) / float64(time.Millisecond) }
 	p.PerSecond = float64(o.operations) / seconds
 	p.P50, p.P99 = milliseconds(o.latency.quantile(0.5)), milliseconds(o.latency.quantile(0.99))
 	p.P999, p.Max = milliseconds(o.latency.quantile(0.999)), milliseconds(o.latency.max)
@@ -126,6 +125,8 @@ func (m *meter) stop(name string, o *outcome) (part, error) {
 	p.MemoryPeak, err = m.pids.memory("VmHWM:")
 	return p, err
 }
+
+func milliseconds(d time.Duration) float64 { return float64(d) / float64(time.Millisecond) }
 
 func ownCPU() (float64, error) {
 	var usage syscall.Rusage

@@ -54,6 +54,8 @@ pub(super) struct Report {
     parts: Vec<Part>,
     values: BTreeMap<String, f64>,
     pub(super) curve: Vec<Sample>,
+    /// Lines of text that describe individual incidents.
+    pub(super) notes: Vec<String>,
 }
 
 impl Report {
@@ -119,7 +121,9 @@ fn parse(report: &[u8]) -> Option<Report> {
     let values = values.filter_map(|(name, value)| Some((name.clone(), value.as_f64()?))).collect();
     let curve = report["curve"].as_array().into_iter().flatten();
     let curve = curve.map(sample).collect::<Option<Vec<_>>>()?;
-    Some(Report { parts, values, curve })
+    let notes = report["notes"].as_array().into_iter().flatten();
+    let notes = notes.filter_map(Value::as_str).map(str::to_owned).collect();
+    Some(Report { parts, values, curve, notes })
 }
 
 fn part(part: &Value) -> Option<Part> {

@@ -26,6 +26,7 @@ mod rest;
 mod small;
 mod start;
 mod upkeep;
+mod watch_delay;
 
 use super::load::{self, Part, Report};
 use super::rates::Rates;
@@ -76,7 +77,7 @@ pub(super) struct Group {
 }
 
 /// All scenarios, in the order they run.
-pub(super) const GROUPS: [Group; 19] = [
+pub(super) const GROUPS: [Group; 20] = [
     kubernetes::GROUP,
     kubernetes::WATCH_CACHE,
     kubernetes::LARGE_PODS,
@@ -88,6 +89,7 @@ pub(super) const GROUPS: [Group; 19] = [
     history::GROUP,
     churn::GROUP,
     upkeep::GROUP,
+    watch_delay::GROUP,
     cluster::GROUP,
     failover::GROUP,
     moving::GROUP,
