@@ -15,15 +15,24 @@ const cloudBytes = 1e9
 
 func cloud(r *run) (err error) {
 	w := workload{bytesMin: 3000, bytesMax: 9000, pageKeys: 10_000, updateRate: 200, smallRate: 200}.withBytes(r.scale * cloudBytes)
-	m, err := r.newMember("single")
-	if err != nil {
-		return err
-	}
 	limits, err := newThrottle(r.directory)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, m.remove(), limits.remove()) }()
+	defer func() { err = errors.Join(err, limits.remove()) }()
+	return errors.Join(
+		r.optional("single tasks", func() error { return singleTasks(r, w, limits) })(),
+		r.optional(sustained, func() error { return sustainedUpdates(r, w, limits) })(),
+	)
+}
+
+// singleTasks measures a cold start, and each maintenance task once.
+func singleTasks(r *run, w workload, limits *throttle) (err error) {
+	m, err := r.newMember("single")
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, m.remove()) }()
 	fill := func() error { return errors.Join(m.fill(w, w.pods), m.fill(w, w.pods/2)) }
 	if err := runSteps(m.start, m.timed("fill", fill), r.wait(r.period/4), m.recordFileSize, m.reboot); err != nil {
 		return err

@@ -1,6 +1,6 @@
 // Command machines measures etched beside etcd on a cloud disk, and with the largest store. `cargo xtask bench` runs it.
 //
-//	machines cloud   [flags]   a throttled disk, a cold page cache, slow syncs; needs root
+//	machines cloud   [flags]   a throttled disk, a cold page cache, slow syncs, sustained updates; needs root
 //	machines largest [flags]   30 GB on one member, and the replacement of one of three members
 //
 // The servers run one after the other, on values that do not compress. The command fails if a call to etched fails.
@@ -15,6 +15,7 @@ import (
 	"os/signal"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"syscall"
 	"time"
 
@@ -41,6 +42,9 @@ type run struct {
 	mapsCache bool
 	// snapshotTime is the time after which a download is given up.
 	snapshotTime time.Duration
+	// sustainedRate is the updates a second that the sustained phase offers. All runs share it, and the first one sets it
+	// if it is 0.
+	sustainedRate *float64
 }
 
 type benchmark struct {
@@ -74,16 +78,20 @@ func compare(args []string) error {
 	parent := flags.String("directory", os.TempDir(), "a directory on the disk to measure")
 	scale := flags.Float64("scale", 1, "a factor for the size of the data")
 	rate := flags.Float64("rate", 1, "a factor for the writes a second")
-	seconds := flags.Uint("seconds", 60, "the duration of the phase after a compaction; other phases take a part of it")
+	seconds := flags.Uint("seconds", 60, "the duration of the phase after a compaction; other phases take a part or a multiple of it")
 	skip := flags.String("skip", "^$", "a regular expression for the phases to leave out")
 	mapsCache := flags.Bool("map-cache", false, "map the cached pages of etched's file during the first list of cloud")
 	snapshotTime := flags.Duration("snapshot-time", time.Hour, "end the download of the snapshot after this time")
+	sustainedRate := flags.Float64("sustained-rate", 0, "the sustained updates a second of cloud; 0 for as many as the first server accepts")
 	if len(args) == 0 || benchmarks[args[0]].measure == nil {
 		return errors.New("usage: machines cloud|largest [flags]")
 	}
 	selected := benchmarks[args[0]]
 	if err := flags.Parse(args[1:]); err != nil || flags.NArg() > 0 || !(*scale > 0 && *rate > 0) || *seconds == 0 {
 		return errors.New("only flags may follow the benchmark's name, and --scale, --rate and --seconds must be above 0")
+	}
+	if !(*sustainedRate >= 0) {
+		return errors.New("--sustained-rate must not be negative")
 	}
 	skipped, err := regexp.Compile(*skip)
 	if err != nil {
@@ -97,7 +105,8 @@ func compare(args []string) error {
 	defer stop()
 	results := &table{}
 	defer results.print()
-	for _, server := range servers {
+	// etcd runs first, because it sets the sustained rate.
+	for _, server := range slices.Backward(servers) {
 		if *programs[server] == "" {
 			continue
 		}
@@ -105,7 +114,7 @@ func compare(args []string) error {
 		if err := os.Mkdir(directory, 0o700); err != nil {
 			return err
 		}
-		runErr := selected.measure(&run{ctx, server, *programs[server], directory, *scale, *rate, time.Duration(*seconds) * time.Second, available, results, skipped, *mapsCache, *snapshotTime})
+		runErr := selected.measure(&run{ctx, server, *programs[server], directory, *scale, *rate, time.Duration(*seconds) * time.Second, available, results, skipped, *mapsCache, *snapshotTime, sustainedRate})
 		if runErr = errors.Join(runErr, os.RemoveAll(directory)); runErr != nil {
 			err = errors.Join(err, fmt.Errorf("%s: %w", server, runErr))
 		}

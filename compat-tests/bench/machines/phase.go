@@ -19,6 +19,44 @@ type outcomes struct {
 	failures  []error
 }
 
+func (o *outcomes) add(latency time.Duration, err error) {
+	o.latencies = append(o.latencies, latency)
+	if err != nil {
+		o.failures = append(o.failures, err)
+	}
+}
+
+func (o *outcomes) p99Milliseconds() float64 {
+	slices.Sort(o.latencies)
+	return o.latencies[len(o.latencies)*99/100].Seconds() * 1000
+}
+
+// inClosedLoop has each client make one call after another. A client continues after a failure.
+func inClosedLoop(clients int, call func() error) (stop func() outcomes) {
+	var (
+		isStopped atomic.Bool
+		calls     sync.WaitGroup
+		mutex     sync.Mutex
+		results   outcomes
+	)
+	for range clients {
+		calls.Go(func() {
+			for more := true; more; more = !isStopped.Load() {
+				start := time.Now()
+				err := call()
+				mutex.Lock()
+				results.add(time.Since(start), err)
+				mutex.Unlock()
+			}
+		})
+	}
+	return func() outcomes {
+		isStopped.Store(true)
+		calls.Wait()
+		return results
+	}
+}
+
 // atRate makes calls at a fixed rate. Each latency counts from the time at which the call was due.
 func atRate(perSecond float64, call func() error) (stop func() outcomes) {
 	var (
@@ -37,10 +75,7 @@ func atRate(perSecond float64, call func() error) (stop func() outcomes) {
 				<-permits
 				mutex.Lock()
 				defer mutex.Unlock()
-				results.latencies = append(results.latencies, time.Since(due))
-				if err != nil {
-					results.failures = append(results.failures, err)
-				}
+				results.add(time.Since(due), err)
 			})
 		}
 	})
@@ -91,8 +126,7 @@ func (m *member) underLoad(w workload, name string, work func() error) func() er
 		if m.ctx.Err() != nil {
 			return errors.Join(m.ctx.Err(), stopWatch())
 		}
-		slices.Sort(small.latencies)
-		m.record(name+": p99 of small writes, ms", small.latencies[len(small.latencies)*99/100].Seconds()*1000)
+		m.record(name+": p99 of small writes, ms", small.p99Milliseconds())
 		m.record(name+": longest small write, ms", slices.Max(small.latencies).Seconds()*1000)
 		m.record(name+": server CPU, s", m.cpuSeconds()-cpuBefore)
 		m.record(name+": memory, MiB", float64(peak.Load()>>20))
