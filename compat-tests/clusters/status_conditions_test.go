@@ -105,7 +105,9 @@ func TestStatusReportsFourthRestartOfOneMember(t *testing.T) {
 			}
 			members[2].Restart(t)
 		}
-		status.requireBlocking("restarts-repeated m2")
+		status.await("the note", func(report statusReport) bool { return report.hasNote("restarts-repeated", "m2") })
+		status.requireSettled()
+		status.healthy()
 	})
 }
 
@@ -146,6 +148,18 @@ func TestStatusIgnoresRequestedLeaderTransfers(t *testing.T) {
 		lead(t, members, s)
 	}
 	require.NotContains(t, statusVia(t, members[0]).requireSettled().output, "leader-unstable")
+}
+
+func TestStatusDoesNotWarnOfLeaderTransfersByEtcd(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, []Kind{Etcd, Etcd, Etcd}, StableLeader).Members
+	for _, s := range slices.Repeat(members, 2) {
+		lead(t, members, s)
+	}
+	for _, finding := range statusVia(t, members[0]).requireSettled().Findings {
+		require.NotEqual(t, "leader-unstable", finding.ID)
+	}
 }
 
 func TestStatusDetectsFrozenMemberEvenWhenCPUStarved(t *testing.T) {

@@ -29,6 +29,10 @@ type statusReport struct {
 	output          string
 }
 
+func (r statusReport) hasNote(id, member string) bool {
+	return slices.ContainsFunc(r.Notes, func(f statusFinding) bool { return f.ID == id && f.Member == member })
+}
+
 // statusCommand runs `etchedutl status` with these flags.
 type statusCommand struct {
 	t     *testing.T

@@ -121,7 +121,6 @@ conditions! {
     TokenRefused = "token-refused", Warning, BLOCKS, "TROUBLESHOOTING.md#a-token-is-refused";
     TokenKeysUnusable = "token-keys-unusable", Warning, BLOCKS, "TROUBLESHOOTING.md#a-token-is-refused";
     CrashesRepeated = "crashes-repeated", Warning, BLOCKS, "TROUBLESHOOTING.md#members-crash";
-    RestartsRepeated = "restarts-repeated", Warning, BLOCKS, "TROUBLESHOOTING.md#a-member-keeps-restarting";
     LeaderUnstable = "leader-unstable", Warning, PASSES, "TROUBLESHOOTING.md#there-is-no-leader";
     ForceNewCluster = "force-new-cluster", Warning, BLOCKS, "TROUBLESHOOTING.md#a-member-still-has-force-new-cluster";
     MembersForcedOut = "members-forced-out", Warning, BLOCKS, "TROUBLESHOOTING.md#force-new-cluster-removed-running-members";
@@ -130,6 +129,7 @@ conditions! {
     UnknownCondition = "unknown-condition", Warning, BLOCKS, "STATUS.md#warnings";
 
     MemberRepaired = "member-repaired", Note, PASSES, "REPAIR.md#after-a-repair";
+    RestartsRepeated = "restarts-repeated", Note, PASSES, "TROUBLESHOOTING.md#a-member-keeps-restarting";
     SettingIgnored = "setting-ignored", Note, PASSES, "TROUBLESHOOTING.md#a-member-does-not-answer";
     ClientUrlShared = "client-url-shared", Note, PASSES, "STATUS.md#notes";
     VersionsDiffer = "versions-differ", Note, PASSES, "STATUS.md#notes";

@@ -8,7 +8,7 @@ use crate::evidence_tests::{as_endpoint, etcd, notes, refused};
 use crate::probe::Probe;
 use crate::rules::has_unexplained_delays;
 use crate::tests::{finding_ids, list, report, serving, with_third};
-use crate::{Cluster, diagnose};
+use crate::{Cluster, Health, diagnose};
 
 #[test]
 fn exported_conditions_are_reported_even_if_unknown() {
@@ -61,14 +61,14 @@ fn repeated_crashes_cause_a_temporary_warning() {
 }
 
 #[test]
-fn four_process_restarts_cause_a_temporary_warning() {
-    for (ages, uptime, crashes, expected) in [
-        (&[5, 60, 120, 180][..], 9, 0, "restarts-repeated m3"),
-        (&[0, 0, 1, 1], 2, 0, "restarts-repeated m3"),
-        (&[5, 60, 120], 9, 0, ""),
-        (&[5, 20, 40, 60, 180], 70, 0, ""),
-        (&[5, 60, 120, 180], 9, 4, "crashes-repeated m3"),
-        (&[295, 400, 500, 600], 300, 0, ""),
+fn four_process_restarts_produce_only_a_note() {
+    for (ages, uptime, crashes, expected, has_note) in [
+        (&[5, 60, 120, 180][..], 9, 0, "", true),
+        (&[0, 0, 1, 1], 2, 0, "", true),
+        (&[5, 60, 120], 9, 0, "", false),
+        (&[5, 20, 40, 60, 180], 70, 0, "", false),
+        (&[5, 60, 120, 180], 9, 4, "crashes-repeated m3", false),
+        (&[295, 400, 500, 600], 300, 0, "", true),
     ] {
         let restart_metrics =
             ages.iter().map(|age| format!("etched_peer_restart_age_seconds{{peer=\"3\"}} {age}"));
@@ -87,7 +87,7 @@ fn four_process_restarts_cause_a_temporary_warning() {
             (expected, expected.is_empty()),
             "{ages:?}"
         );
-        assert_eq!(notes(&report) == ["restarts-repeated"], uptime == 300);
+        assert_eq!(notes(&report) == ["restarts-repeated"], has_note, "{ages:?}");
     }
 }
 
@@ -179,38 +179,57 @@ fn shared_client_url_produces_note() {
     assert_eq!(report.notes[0].evidence, "m1, m3 advertise http://m1:1.");
 }
 
+fn started(ago: i64) -> String {
+    format!("process_start_time_seconds {}", Timestamp::now().as_second() - ago)
+}
+
+fn leader_metrics(uptime: i64, changes: u8, transfers: u8) -> String {
+    format!(
+        "etched_recent_leader_changes {changes}\netched_recent_leader_transfers {transfers}\n{}",
+        started(uptime)
+    )
+}
+
 #[test]
-fn only_recent_leader_changes_are_reported() {
-    for (uptime, metric, expected) in [
-        (9000, "etched_recent_leader_changes 4", "leader-unstable -"),
-        (9000, "etched_recent_leader_changes 3", ""),
-        (9000, "etched_recent_leader_changes 6\netched_recent_leader_transfers 1", ""),
-        (
-            9000,
-            "etched_recent_leader_changes 7\netched_recent_leader_transfers 1",
-            "leader-unstable -",
-        ),
-        (100, "etcd_server_leader_changes_seen_total 5", "leader-unstable -"),
-        (100, "etcd_server_leader_changes_seen_total 4", ""),
-        (9000, "etcd_server_leader_changes_seen_total 50", ""),
-    ] {
-        let start = Timestamp::now().as_second() - uptime;
-        let metrics = format!("{metric}\nprocess_start_time_seconds {start}");
+fn unrequested_leader_changes_cause_a_warning() {
+    for (changes, transfers, expected) in
+        [(4, 0, "leader-unstable -"), (3, 0, ""), (6, 1, ""), (7, 1, "leader-unstable -")]
+    {
+        let metrics = leader_metrics(9000, changes, transfers);
         let report = report("m", [1, 2, 3].map(|id| serving(id, &metrics)));
-        assert_eq!(finding_ids(&report), expected, "{metric}");
-        assert!(report.members[0].uptime_seconds >= Some(uptime.unsigned_abs()));
+        assert_eq!(finding_ids(&report), expected, "{metrics}");
+        assert!(report.notes.is_empty(), "{metrics}");
+        assert!(report.members[0].uptime_seconds >= Some(9000));
+    }
+}
+
+#[test]
+fn recent_leader_changes_of_etcd_produce_only_a_note() {
+    for (uptime, leaders, has_note) in [(100, 5, true), (100, 4, false), (9000, 50, false)] {
+        let metrics =
+            format!("etcd_server_leader_changes_seen_total {leaders}\n{}", started(uptime));
+        let report = report("m", [1, 2, 3].map(|id| etcd(id, "3.7.5", &metrics)));
+        assert_eq!(report.health, Health::Healthy, "{metrics}");
+        assert_eq!(notes(&report) == ["leader-unstable"], has_note, "{metrics}");
+    }
+}
+
+#[test]
+fn leader_changes_produce_only_a_note_if_transfers_may_be_uncounted() {
+    let metrics = leader_metrics(9000, 8, 0);
+    for third in [serving(3, &started(9000)), serving(3, &leader_metrics(9, 0, 0))] {
+        let report = report("m", [serving(1, &metrics), serving(2, &metrics), third]);
+        assert_eq!((report.health, notes(&report)), (Health::Healthy, vec!["leader-unstable"]));
     }
 }
 
 #[test]
 fn leader_changes_caused_by_restarts_are_not_reported() {
-    let started =
-        |ago: i64| format!("process_start_time_seconds {}", Timestamp::now().as_second() - ago);
-    for (changes, expected) in [(5, ""), (6, "leader-unstable -")] {
-        let first =
-            serving(1, &format!("etched_recent_leader_changes {changes}\n{}", started(9000)));
+    for (changes, has_note) in [(5, false), (6, true)] {
+        let first = serving(1, &leader_metrics(9000, changes, 0));
         let report = report("m", [first, serving(2, &started(60)), serving(3, &started(9))]);
-        assert_eq!(finding_ids(&report), expected);
+        assert_eq!(finding_ids(&report), "");
+        assert_eq!(notes(&report) == ["leader-unstable"], has_note);
     }
 }
 

@@ -21,6 +21,7 @@ const RESTARTS_MIN: usize = 4;
 const UPTIME_ERROR_SECONDS: u64 = 2;
 /// Matches the alert in etcd's mixin.
 const LEADER_CHANGES_MIN: usize = 4;
+const TRANSFERS: &str = "etched_recent_leader_transfers";
 /// Counts the first leader after a start too.
 const LEADERS_SEEN: &str = "etcd_server_leader_changes_seen_total";
 
@@ -64,7 +65,8 @@ fn crashes(facts: &Facts<'_>) -> Option<Finding> {
     })
 }
 
-/// Reports a member that its peers have seen start again and again, unless its own crash count explains that.
+/// Reports a member that its peers have seen start again and again, unless its own crash count explains that. This is
+/// only a note, because the peers cannot tell a planned restart from a failure.
 fn restarts(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let uptime = facts.cluster.uptime(member)?;
     let count = |witness: &Member| {
@@ -85,11 +87,10 @@ fn restarts(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let is_explained = member.probe.value(CRASHES) >= Some(CRASHES_MIN);
     (count >= RESTARTS_MIN && !is_explained).then(|| {
         Finding::for_member(Condition::RestartsRepeated, member, &format!("has restarted {count} times within an hour"))
-            .severity(if uptime < STABLE_SECONDS { Warning } else { Note })
             .evidence(format!("{} has seen it rejoin that many times. Its uptime is {}.", witness.name(), duration(uptime)))
             .advise(
                 "Unless you restarted it yourself, read the end of each run's log, and look for a failed liveness probe \
-                 or the OOM killer. The warning ends 4 minutes after the last restart.",
+                 or the OOM killer.",
                 facts.log_command(Some(member)),
             )
     })
@@ -112,9 +113,7 @@ pub(super) fn unseen_crashes(facts: &Facts<'_>) -> Option<Unseen> {
 
 fn leader_changes(facts: &Facts<'_>) -> Option<Finding> {
     let cluster = facts.cluster;
-    let transfers = cluster
-        .responding()
-        .filter_map(|member| member.probe.value("etched_recent_leader_transfers"));
+    let transfers = cluster.responding().filter_map(|member| member.probe.value(TRANSFERS));
     let requested = transfers.sum::<f64>() as usize;
     let unexplained = |member: &Member| {
         let uptime = cluster.uptime(member)?;
@@ -133,11 +132,16 @@ fn leader_changes(facts: &Facts<'_>) -> Option<Finding> {
     };
     let (witness, changes) =
         cluster.responding().find_map(|member| Some((member, unexplained(member)?)))?;
+    // Only the former leader counts a requested transfer, and it forgets the count when it restarts.
+    let are_unplanned = cluster.members.iter().all(|member| {
+        member.probe.value(TRANSFERS).is_some() && cluster.uptime(member) >= Some(RECENT_SECONDS)
+    });
     Some(
         Finding::new(Condition::LeaderUnstable, "The leader changes often.")
+            .severity(if are_unplanned { Warning } else { Note })
             .evidence(format!("{} has seen {changes} leader changes within 5 minutes.", witness.name()))
             .advise(
-                "Unless you moved the leadership yourself, check the members' uptimes, disks, CPU limits and network.",
+                "Unless you moved the leadership or restarted members yourself, check the members' uptimes, disks, CPU limits and network.",
                 facts.log_command(Some(witness)),
             ),
     )
