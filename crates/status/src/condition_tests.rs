@@ -171,6 +171,18 @@ fn fault_tolerance_is_unknown_while_peer_link_is_broken() {
 }
 
 #[test]
+fn broken_link_to_learner_does_not_affect_fault_tolerance() {
+    let linked = "etcd_network_active_peers{Remote=\"4\"} 1\n\
+                  etcd_network_peer_received_bytes_total{From=\"4\"} +9";
+    let broken = "etched_peer_stream_failed{cause=\"timeout\",peer=\"2\"} 1";
+    let mut list = list("m", &[1, 2, 3, 4]);
+    list.members[3].is_learner = true;
+    let probes = [1, 2, 3, 4].map(|id| serving(id, if id == 4 { broken } else { linked }));
+    let report = diagnose(&Cluster::new(Some(&list), probes.into()));
+    assert_eq!((&*finding_ids(&report), report.can_lose), ("link-broken m4", Some(1)));
+}
+
+#[test]
 fn shared_client_url_produces_note() {
     let mut list = list("m", &[1, 2, 3]);
     list.members[2].client_ur_ls = vec!["http://m1:1".to_owned()];

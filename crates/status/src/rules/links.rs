@@ -47,6 +47,13 @@ pub(super) fn faults(facts: &Facts<'_>) -> Vec<Finding> {
     findings
 }
 
+/// Whether all links between these members work.
+pub(super) fn are_intact(facts: &Facts<'_>, members: &[&Member]) -> bool {
+    members.iter().enumerate().all(|(index, member)| {
+        members[..index].iter().all(|other| facts.link(member, other).is_empty())
+    })
+}
+
 /// Whether the server at this member's peer URL responded to the other members, but the link failed for a known reason.
 pub(super) fn is_rejected(facts: &Facts<'_>, member: &Member) -> bool {
     facts.cluster.faults_towards(member.id()).into_iter().any(|fault| rejection(fault).is_some())

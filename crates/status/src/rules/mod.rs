@@ -54,11 +54,11 @@ pub fn diagnose(cluster: &Cluster) -> Report {
         Some(true) if !unseen.iter().any(|item| item.is_essential) => Health::Healthy,
         _ => Health::Unknown,
     };
-    let spare_voters =
-        facts.voters(|state| state == State::Serving).len().saturating_sub(cluster.quorum());
-    // Members with a broken link may have a quorum only through the member that would be lost.
+    let serving_voters = facts.voters(|state| state == State::Serving);
+    let spare_voters = serving_voters.len().saturating_sub(cluster.quorum());
+    // Voters with a broken link may have a quorum only through the member that would be lost.
     let is_known = facts.voters(State::is_unknown).is_empty()
-        && (spare_voters == 0 || links::faults(&facts).is_empty());
+        && (spare_voters == 0 || links::are_intact(&facts, &serving_voters));
     let can_lose = facts.commits().filter(|_| is_known).map(|_| spare_voters);
     Report {
         health,
