@@ -183,6 +183,25 @@ fn broken_link_to_learner_does_not_affect_fault_tolerance() {
 }
 
 #[test]
+fn only_ongoing_requests_from_another_cluster_produce_a_note() {
+    for (value, expected) in [("+9", &["contacted-by-other-cluster"][..]), ("9", &[])] {
+        let metric = format!("etched_other_cluster_requests_total {value}");
+        let report = report("m", [1, 2, 3].map(|id| serving(id, &metric)));
+        assert_eq!(notes(&report), expected);
+        assert_eq!((report.health, report.is_settled), (Health::Healthy, true));
+    }
+}
+
+#[test]
+fn cluster_id_mismatch_replaces_the_note_about_another_cluster() {
+    let metrics = "etched_other_cluster_requests_total +9\n\
+                   etched_peer_stream_failed{cause=\"other_cluster\",peer=\"2\"} 1";
+    let report = with_third(serving(3, metrics));
+    assert_eq!(finding_ids(&report), "cluster-id-mismatch m3");
+    assert!(report.notes.is_empty());
+}
+
+#[test]
 fn shared_client_url_produces_note() {
     let mut list = list("m", &[1, 2, 3]);
     list.members[2].client_ur_ls = vec!["http://m1:1".to_owned()];

@@ -87,6 +87,11 @@ impl Metrics {
     pub(crate) fn count_unknown_snapshot(&self) {
         self.families.snapshot_receive.failures.with_label_values(&[UNKNOWN_SENDER]).inc();
     }
+
+    /// Counts a request that was rejected because it carries the id of another cluster.
+    pub(crate) fn count_other_cluster_request(&self) {
+        self.families.other_cluster_requests.with_label_values::<&str>(&[]).inc();
+    }
 }
 
 /// The metrics of one peer.
@@ -209,7 +214,7 @@ impl Drop for InFlightGuard<'_> {
     }
 }
 
-/// The metrics, each with a label for the peer.
+/// The metrics. Most have a label for the peer.
 #[derive(Debug)]
 struct Families {
     active: IntGaugeVec,
@@ -224,6 +229,8 @@ struct Families {
     sent_segments: IntCounterVec,
     lost_segments: IntCounterVec,
     stream_failures: IntGaugeVec,
+    /// Has no label, because a sender can claim any cluster id.
+    other_cluster_requests: IntCounterVec,
 }
 
 #[derive(Debug)]
@@ -288,6 +295,8 @@ impl Families {
             stream_failures: register(registry, IntGaugeVec::new(Opts::new("etched_peer_stream_failed",
                 "1 for each peer whose raft stream this member cannot open. A label gives the cause."),
                 &["cause", "peer"])),
+            other_cluster_requests: register(registry, IntCounterVec::new(Opts::new("etched_other_cluster_requests_total",
+                "Raft requests that were rejected because they carry the ID of another cluster."), &[])),
         }
     }
 }

@@ -75,6 +75,10 @@ pub(crate) fn check(local: &LocalMember, headers: &HeaderMap) -> Result<(), &'st
             "remote-peer-cluster-id" = header_str(headers, &CLUSTER_ID),
             "request cluster ID mismatch"
         );
+        // A request without a cluster id does not come from a member of any cluster.
+        if parse_id(header_str(headers, &CLUSTER_ID)).is_some() {
+            local.metrics.count_other_cluster_request();
+        }
         return Err(MISMATCH);
     }
     let sender = parse_id(from).unwrap_or_default();

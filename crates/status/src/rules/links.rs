@@ -2,6 +2,7 @@
 
 use super::facts::{Facts, sentences};
 use crate::cluster::{LinkFault, Member};
+use crate::probe::ALL;
 use crate::report::{Condition, Finding};
 use crate::state::State;
 use crate::text::printable;
@@ -45,6 +46,34 @@ pub(super) fn faults(facts: &Facts<'_>) -> Vec<Finding> {
         }
     }
     findings
+}
+
+/// Reports the first member that another cluster contacts during the observation. A member redials its peers ten times
+/// per second, so the note lasts as long as the sender runs. `cluster-id-mismatch` takes precedence, because it names
+/// the address of the other cluster.
+pub(super) fn other_cluster(facts: &Facts<'_>) -> Vec<Finding> {
+    let cluster = facts.cluster;
+    let leads_to_other_cluster =
+        |member: &Member| cluster.faults_towards(member.id()).contains(&LinkFault::OtherCluster);
+    if cluster.members.iter().any(leads_to_other_cluster) {
+        return Vec::new();
+    }
+    let note = |member: &Member| {
+        let condition = Condition::ContactedByOtherCluster;
+        let rejected = member.probe.growth("etched_other_cluster_requests_total", ALL);
+        (rejected > 0.0).then(|| {
+            let advice = format!(
+                "The sender may be a single stale machine. After a recovery or a restore, check whether the old \
+                 members are running, because a majority of them accepts writes as a second cluster. See {}.",
+                condition.manual()
+            );
+            Finding::for_member(condition, member, "is being contacted by a member of another cluster")
+                .evidence(format!("Raft requests with another cluster ID during this check: {rejected}. The log has \
+                    the sender's IDs, under \"request cluster ID mismatch\"."))
+                .advise(advice, facts.log_command(Some(member)))
+        })
+    };
+    cluster.responding().find_map(note).into_iter().collect()
 }
 
 /// Whether all links between these members work.

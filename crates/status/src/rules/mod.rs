@@ -28,6 +28,7 @@ pub fn diagnose(cluster: &Cluster) -> Report {
         space::alarms,
         members::faults,
         links::faults,
+        links::other_cluster,
         exported::findings,
         stability::findings,
         speed::findings,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etched_proto::raftpb::MessageType;
+use prometheus::TextEncoder;
 use prost::Message as _;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;
@@ -84,6 +85,25 @@ async fn requests_are_validated_in_the_same_order_as_in_etcd() {
     }
     let (status, head, _) = http_request(&one, "GET", "/raft/stream", &[], b"").await;
     assert_eq!((status, head.contains("\r\nlocation: /raft/stream/\r\n")), (307, true));
+}
+
+#[tokio::test]
+async fn only_requests_with_the_id_of_another_cluster_are_counted() {
+    let one = Member::start(1).await;
+    for (cluster_id, is_counted) in
+        [(Some(CLUSTER), false), (None, false), (Some(CLUSTER + 1), true)]
+    {
+        let mut sent = headers();
+        sent.retain(|(name, _)| *name != "X-Etcd-Cluster-ID");
+        sent.extend(cluster_id.map(|id| ("X-Etcd-Cluster-ID", format!("{id:x}"))));
+        http_request(&one, "GET", "/raft/stream/message/2", &sent, b"").await;
+        let text = TextEncoder::new().encode_to_string(&one.transport.metrics().gather()).unwrap();
+        assert_eq!(
+            text.contains("\netched_other_cluster_requests_total 1\n"),
+            is_counted,
+            "{text}"
+        );
+    }
 }
 
 #[tokio::test]
