@@ -428,3 +428,12 @@ func TestGatewayStandsBehindTheFilterOfHttp(t *testing.T) {
 		c.Note("another host", say(c, "POST /v3/kv/range HTTP/1.1\r\nHost: b.example\r\nContent-Length: 2\r\nConnection: close\r\n\r\n{}", true)[:31])
 	}, "--cors=http://a.example:80", "--host-whitelist=127.0.0.1")
 }
+
+func TestHostWhitelistMatchesIPv6Addresses(t *testing.T) {
+	OnBoth(t, func(c *Case) {
+		for _, host := range []string{"[::1]:2379", "[::1]", "[::2]:2379"} {
+			response := say(c, "GET /version HTTP/1.1\r\nHost: "+host+"\r\nConnection: close\r\n\r\n", true)
+			c.Note(host, response[:len("HTTP/1.1 200")])
+		}
+	}, "--host-whitelist=127.0.0.1,::1")
+}

@@ -85,19 +85,72 @@ func stopWithWaitingLock(t *testing.T, members []*Server, q *lockQueue) (stoppin
 	return stopping, conn, acquired
 }
 
+// openJSONWatch starts an HTTP request that does not end. A stopping member accepts new gRPC calls only while it has one.
+func openJSONWatch(t *testing.T, s *Server) {
+	watch, err := http.Post("http://"+s.Client+"/v3/watch", "application/json",
+		strings.NewReader(`{"create_request": {"key": "eA=="}}`))
+	require.NoError(t, err)
+	t.Cleanup(func() { watch.Body.Close() })
+}
+
 //test:timed
-func TestShutdownKeepsServingUntilPendingLockIsAcquired(t *testing.T) {
+func TestShutdownRefusesNewCallsWhileALockIsPending(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []Kind{Etcd, Etched} {
 		t.Run(string(kind), func(t *testing.T) {
 			t.Parallel()
 			members := StartCluster(t, []Kind{kind, kind, kind}, StableLeader).Members
 			q := newLockQueue(t, without(members, leader(t, members))[0], "lock")
-			// etcd accepts new gRPC calls only for as long as an HTTP request delays its stop.
-			watch, err := http.Post("http://"+leader(t, members).Client+"/v3/watch", "application/json",
-				strings.NewReader(`{"create_request": {"key": "eA=="}}`))
+			stopping, conn, acquired := stopWithWaitingLock(t, members, q)
+			require.True(t, conn.WaitForStateChange(soon(t), connectivity.Ready), "the stop closes idle connections")
+			require.Empty(t, acquired, "the Lock has ended before the member refused new calls")
+			q.release()
+			require.NoError(t, <-acquired)
+			stopping.Ended(t)
+		})
+	}
+}
+
+//test:timed
+func TestPendingLockSurvivesLeaderChangeDuringShutdown(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	for _, successor := range []string{"another member", "the stopping member"} {
+		t.Run(successor, func(t *testing.T) {
+			t.Parallel()
+			members := StartCluster(t, threeEtched, StableLeader).Members
+			first := leader(t, members)
+			others, firstID := without(members, first), id(t, first)
+			q := newLockQueue(t, others[0], "lock")
+			stopping, conn, acquired := stopWithWaitingLock(t, members, q)
+			require.True(t, conn.WaitForStateChange(soon(t), connectivity.Ready), "the stop closes idle connections")
+
+			second := leader(t, others)
+			target := firstID
+			if successor == "another member" {
+				target = id(t, without(others, second)[0])
+			}
+			_, err := client(t, second).MoveLeader(soon(t), target)
 			require.NoError(t, err)
-			defer watch.Body.Close()
+			q.release()
+			require.NoError(t, <-acquired)
+			stopping.Ended(t)
+			status, err := client(t, second).Status(soon(t), second.URL())
+			require.NoError(t, err)
+			require.NotEqual(t, firstID, status.Leader, "the member has exited as the leader")
+		})
+	}
+}
+
+//test:timed
+func TestShutdownWithHTTPRequestKeepsServingUntilPendingLockIsAcquired(t *testing.T) {
+	t.Parallel()
+	for _, kind := range []Kind{Etcd, Etched} {
+		t.Run(string(kind), func(t *testing.T) {
+			t.Parallel()
+			members := StartCluster(t, []Kind{kind, kind, kind}, StableLeader).Members
+			q := newLockQueue(t, without(members, leader(t, members))[0], "lock")
+			openJSONWatch(t, leader(t, members))
 			stopping, conn, acquired := stopWithWaitingLock(t, members, q)
 			require.Never(t, func() bool {
 				_, err := pb.NewKVClient(conn).Put(soon(t), &pb.PutRequest{Key: []byte("key")})
@@ -117,6 +170,7 @@ func TestProbesFailWhileShutdownWaitsForALock(t *testing.T) {
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, StableLeader).Members
 	q := newLockQueue(t, without(members, leader(t, members))[0], "lock")
+	openJSONWatch(t, leader(t, members))
 	stopping, conn, acquired := stopWithWaitingLock(t, members, q)
 	Eventually(t, "a failed readiness probe", func() bool { return strings.Contains(httpBody(stopping, "/readyz"), "server stopped") })
 	require.Contains(t, httpBody(stopping, "/health"), `"health":"false"`)
@@ -137,6 +191,7 @@ func TestLockRequestedDuringShutdownIsAcquired(t *testing.T) {
 	other := without(members, leader(t, members))[0]
 	early := newLockQueue(t, other, "early-lock")
 	late := newLockQueue(t, other, "late-lock")
+	openJSONWatch(t, leader(t, members))
 	stopping, conn, earlyAcquired := stopWithWaitingLock(t, members, early)
 	Eventually(t, "a new leader", func() bool {
 		status, err := pb.NewMaintenanceClient(conn).Status(soon(t), &pb.StatusRequest{})

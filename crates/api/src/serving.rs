@@ -2,7 +2,7 @@
 //! steps. Both the server and the simulation use this module.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use etched_member::cluster::publish;
 use etched_member::lifecycle::{Impairment, Lifecycle, Phase, StopReason, Transition};
@@ -69,10 +69,12 @@ pub async fn open_when_ready(frontend: &Frontend, is_restart: bool) {
 /// Transfers leadership, signals `stop` to listeners and connections, and ends the watches. The connections drain
 /// afterwards.
 ///
-/// Pending Lock calls delay this, because most locks are held briefly and clients do not retry a failed Lock. The member
-/// keeps serving during that delay, because a client may have no other endpoint. Lock calls that arrive during the delay
-/// get their turn after `stop`, when no more can arrive. Campaign calls cause no delay, because an elected client stays
-/// the leader for a long time.
+/// Pending Lock calls delay the end of the watches, because most locks are held briefly and clients do not retry a
+/// failed Lock. Campaign calls cause no delay, because an elected client stays the leader for a long time.
+///
+/// During that delay, new calls must go to other members, or they would soon fail too. The exception is the same as in
+/// etcd, which keeps serving gRPC until its HTTP requests have ended. Lock calls that arrive during that time get their
+/// turn after `stop`, when no more can arrive.
 ///
 /// All waiting happens in `pause`, so a caller without an async runtime can pass a function that blocks.
 pub async fn end_service(
@@ -82,13 +84,21 @@ pub async fn end_service(
 ) {
     let member = &frontend.latest().member;
     transfer_leadership(member, &pause).await;
+    let has_resigned = !member.raft.is_leader();
     let began = clock::now();
     let late_locks = || frontend.late_locking.receiver_count();
-    let has_early_locks = || frontend.locking.receiver_count() > late_locks();
-    wait_for_locks(member, has_early_locks, began + LOCKS_TIMEOUT, &pause).await;
+    let has_early_locks =
+        || frontend.locking.receiver_count() > late_locks() && clock::since(began) < LOCKS_TIMEOUT;
+    let keeps_serving = || has_early_locks() && !frontend.http_requests.is_closed();
+    wait_for_locks(member, keeps_serving, &pause).await;
     let _ = stop.send(true);
-    let deadline = (clock::now() + LOCKS_TIMEOUT).min(began + LOCKS_TOTAL_TIMEOUT);
-    wait_for_locks(member, || late_locks() > 0, deadline, &pause).await;
+    let late_deadline = (clock::now() + LOCKS_TIMEOUT).min(began + LOCKS_TOTAL_TIMEOUT);
+    let has_late_locks = || late_locks() > 0 && clock::now() < late_deadline;
+    wait_for_locks(member, || has_early_locks() || has_late_locks(), &pause).await;
+    if has_resigned {
+        // This member may have been elected while it waited.
+        transfer_leadership(member, &pause).await;
+    }
     abort_service(frontend, stop);
 }
 
@@ -135,17 +145,15 @@ async fn transfer_leadership(member: &MemberState, pause: &impl AsyncFn(Duration
     }
 }
 
-/// Waits while Lock calls are pending, but only while this member follows a leader that can commit an Unlock.
+/// Waits while Lock calls are pending, but only while another voter is connected, through which an Unlock can arrive.
 async fn wait_for_locks(
     member: &MemberState,
     is_pending: impl Fn() -> bool,
-    deadline: Instant,
     pause: &impl AsyncFn(Duration),
 ) {
     while is_pending()
         && is_stop_requested(&member.lifecycle)
-        && member.raft.is_following()
-        && clock::now() < deadline
+        && longest_connected(&member.cluster, &member.peers).is_some()
     {
         pause(member.config.heartbeat_interval / 10).await;
     }

@@ -10,13 +10,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
-use tonic::Status;
-
-use etched_net::grpc::{Body, ChunkSource};
 
 /// Time allowed for reading the rest of a request after a half-close. It can be short, because the data is already
 /// buffered.
@@ -94,14 +90,6 @@ impl PendingResponse {
     pub fn is_request_complete(&self) -> bool {
         self.half_close.0.lock().is_request_complete
     }
-
-    /// Wraps the response body, so that the response counts as pending until its last chunk has been sent.
-    pub(crate) fn until_sent(self, body: Body) -> Body {
-        match body {
-            Body::Chunks(source) => Body::Chunks(Box::pin(GuardedBody { source, _pending: self })),
-            complete => complete,
-        }
-    }
 }
 
 impl Drop for PendingResponse {
@@ -125,20 +113,6 @@ impl BodyCompletion {
     pub fn complete(&self) {
         let mut state = self.half_close.0.lock();
         state.is_request_complete |= state.request_number == self.request_number;
-    }
-}
-
-struct GuardedBody {
-    source: Pin<Box<dyn ChunkSource>>,
-    _pending: PendingResponse,
-}
-
-impl ChunkSource for GuardedBody {
-    fn poll_chunk(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Bytes, Status>>> {
-        self.source.as_mut().poll_chunk(cx)
     }
 }
 

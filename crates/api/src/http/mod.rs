@@ -115,6 +115,10 @@ async fn serve_http1(
     let is_large = request.body().size_hint().lower() > request_body::DRAIN_BYTES_MAX as u64;
     let request = request.map(|body| body.track_completion(pending.body_completion()));
     let is_gateway_call = request.uri().path().starts_with(gateway::PREFIX);
+    let shares_port_with_grpc = context.port == PortKind::Client
+        && context.security == ConnectionSecurity::Plain
+        && frontend.config.client_http.is_empty();
+    let counted = shares_port_with_grpc.then(|| frontend.http_requests.subscribe());
     let call = serve_port(frontend, connection, context, request);
     let mut response = tokio::select! {
         biased;
@@ -125,7 +129,7 @@ async fn serve_http1(
         // The rest of the body is never read.
         response = with_connection_close(response);
     }
-    response.map(|body| pending.until_sent(body))
+    response.map(|body| body.holding((pending, counted)))
 }
 
 /// Completes when the client has half-closed and its call would have to wait for a leader. Such a client has probably
@@ -373,7 +377,9 @@ fn refuse_host(config: &Config, headers: &HeaderMap) -> Option<Response<Body>> {
     let allowed = config.host_whitelist.as_ref()?;
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let name = host_name(host);
-    if allowed.iter().any(|entry| host_name(entry) == name) {
+    // Unlike etcd, this also accepts entries with a port or with brackets.
+    let is_listed = |entry: &String| entry == name || without_port(entry) == without_port(host);
+    if allowed.iter().any(is_listed) {
         return None;
     }
     let body = format!(
@@ -386,8 +392,14 @@ fn refuse_host(config: &Config, headers: &HeaderMap) -> Option<Response<Body>> {
     Some(text(StatusCode::MISDIRECTED_REQUEST, body))
 }
 
-/// A host without its port.
+/// The name that etcd looks up in the whitelist. An IPv6 address loses its brackets only if it has a port.
 fn host_name(host: &str) -> &str {
+    let name = without_port(host);
+    let address = name.strip_prefix('[').and_then(|name| name.strip_suffix(']'));
+    address.filter(|_| name != host).unwrap_or(name)
+}
+
+fn without_port(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         _ => host,
@@ -419,6 +431,7 @@ mod tests {
     fn host_name_strips_the_port() {
         assert_eq!(host_name("a.example:2379"), "a.example");
         assert_eq!(host_name("a.example"), "a.example");
-        assert_eq!(host_name("[::1]:2379"), "[::1]");
+        assert_eq!(host_name("[::1]:2379"), "::1");
+        assert_eq!(host_name("[::1]"), "[::1]");
     }
 }

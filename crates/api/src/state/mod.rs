@@ -84,6 +84,9 @@ pub struct Shared {
     pub locking: tokio::sync::watch::Sender<()>,
     /// Each Lock call that arrived during shutdown also holds a receiver of this channel.
     pub(super) late_locking: tokio::sync::watch::Sender<()>,
+    /// Each request that etcd would finish before it stops serving gRPC holds a receiver. These are the HTTP requests on
+    /// plaintext addresses that also serve gRPC.
+    pub(super) http_requests: tokio::sync::watch::Sender<()>,
     certificate_expiries: Box<CertificateExpiries>,
 }
 
@@ -177,6 +180,7 @@ impl Shared {
             draining: tokio::sync::watch::Sender::new(()),
             locking: tokio::sync::watch::Sender::new(()),
             late_locking: tokio::sync::watch::Sender::new(()),
+            http_requests: tokio::sync::watch::Sender::new(()),
             certificate_expiries,
         }
     }

@@ -62,6 +62,29 @@ impl Body {
     pub fn text(text: impl Into<Bytes>) -> Self {
         Self::Full(Some(text.into()))
     }
+
+    /// Keeps `guard` alive until the last chunk of a chunked HTTP body has been sent. Other bodies drop it at once.
+    #[must_use]
+    pub fn holding(self, guard: impl Send + Unpin + 'static) -> Self {
+        match self {
+            Self::Chunks(source) => Self::Chunks(Box::pin(GuardedChunks { source, _guard: guard })),
+            other => other,
+        }
+    }
+}
+
+struct GuardedChunks<G> {
+    source: Pin<Box<dyn ChunkSource>>,
+    _guard: G,
+}
+
+impl<G: Send + Unpin> ChunkSource for GuardedChunks<G> {
+    fn poll_chunk(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Bytes, Status>>> {
+        self.source.as_mut().poll_chunk(cx)
+    }
 }
 
 impl http_body::Body for Body {

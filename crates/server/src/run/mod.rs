@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! bind ──> lock, open, replay ──> raft, flusher, watch threads ──> publish ──> serve
-//! stop: pending Lock calls finish ──> no new connections ──> streams end ──> requests drain
+//! stop: no new connections ──> pending Lock calls finish ──> streams end ──> requests drain
 //!       ──> last checkpoint ──> WAL closed
 //! ```
 
