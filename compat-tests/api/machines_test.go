@@ -51,6 +51,22 @@ func TestVolumeReportingZeroSizeAcceptsWrites(t *testing.T) {
 	}
 }
 
+// overlayfs gives a hard-linked file of a lower layer a new inode number when it is first opened for writing.
+func TestHardLinkedDataInAnImageLayerIsNotTreatedAsReplaced(t *testing.T) {
+	needsRoot(t)
+	t.Parallel()
+	seed := Start(t, Etched)
+	seed.Stop(t)
+	dir := t.TempDir()
+	way := Way{Through: shell(fmt.Sprintf(`mount -t tmpfs none %[1]s; cd %[1]s; mkdir lower upper work merged
+		cp -a %[2]s lower/data; cp -al lower/data lower/links
+		mount -t overlay -o lowerdir=lower,upperdir=upper,workdir=work,index=off none merged`, dir, seed.DataDir))}
+	server := StartBy(t, Etched, way, "--data-dir="+dir+"/merged/data")
+	_, err := pb.NewMaintenanceClient(server.Dial(t)).Defragment(t.Context(), &pb.DefragmentRequest{})
+	require.NoError(t, err)
+	require.NotContains(t, server.Log(), "was replaced")
+}
+
 func TestTransparentHugePagesAreDisabled(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()

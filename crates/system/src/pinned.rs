@@ -185,11 +185,11 @@ impl PinnedPaths {
     }
 
     /// Lifts the affected pins during `change`, and then pins its result.
-    fn repin(
+    fn repin<T>(
         &self,
         is_affected: impl Fn(&Pin) -> bool,
-        change: impl FnOnce() -> io::Result<()>,
-    ) -> io::Result<()> {
+        change: impl FnOnce() -> io::Result<T>,
+    ) -> io::Result<T> {
         let removed: Vec<_> = self.0.lock().extract_if(.., |pin| is_affected(pin)).collect();
         let result = change();
         for pin in removed {
@@ -203,7 +203,11 @@ impl PinnedPaths {
         let at = self.locate(path)?;
         let mode = Mode::RUSR | Mode::WUSR;
         let open = || rustix::fs::openat(at.directory(), at.name, flags | OFlags::CLOEXEC, mode);
-        Ok(rustix::io::retry_on_intr(open)?.into())
+        // An overlay file system can renumber a file with several links when it is first opened for writing.
+        let is_for_writing = flags.intersects(OFlags::WRONLY | OFlags::RDWR);
+        let may_be_renumbered =
+            |pin: &Pin| is_for_writing && pin.path == path && matches!(pin.target, Target::File(_));
+        self.repin(may_be_renumbered, || Ok(rustix::io::retry_on_intr(open)?.into()))
     }
 
     /// Creates a file at `path`, and removes its name.
