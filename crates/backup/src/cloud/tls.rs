@@ -106,15 +106,28 @@ fn bundle_client(bundle: &Path, options: &ClientOptions) -> Option<HttpClient> {
     builder.build().ok().map(HttpClient::new)
 }
 
-/// Parses a duration such as `90s` or `2 min`. `object_store` exposes its settings only as strings.
+/// Parses a duration such as `90s`, `2 min` or `2m30s`. `object_store` exposes its settings only as strings.
 fn parse_duration(text: &str) -> Option<Duration> {
-    let (number, unit) = text.split_at(text.find(char::is_alphabetic)?);
-    let seconds = match unit {
-        "ms" | "msec" => 0.001,
-        "s" | "sec" | "secs" | "second" | "seconds" => 1.0,
-        "m" | "min" | "mins" | "minute" | "minutes" => 60.0,
-        "h" | "hour" | "hours" => 3600.0,
-        _ => return None,
-    };
-    Duration::try_from_secs_f64(number.trim().parse::<f64>().ok()? * seconds).ok()
+    text.parse::<jiff::SignedDuration>().ok()?.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeouts_accept_the_spellings_of_the_default_client() {
+        for (text, millis) in [
+            ("500msec", 500),
+            ("1.5s", 1_500),
+            ("120s", 120_000),
+            ("2 min", 120_000),
+            ("2m30s", 150_000),
+            ("2m 30s", 150_000),
+            ("1hr", 3_600_000),
+        ] {
+            assert_eq!(parse_duration(text), Some(Duration::from_millis(millis)), "{text}");
+        }
+        assert_eq!(parse_duration("-1s"), None);
+    }
 }
