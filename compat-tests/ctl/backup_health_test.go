@@ -192,7 +192,7 @@ func TestBackupStartsNewTimelineForRecreatedCluster(t *testing.T) {
 	})
 }
 
-func TestRestoreOfTheLatestStateWarnsIfTheServerRestartedEmpty(t *testing.T) {
+func TestRestoreAndStatusWarnIfTheServerRestartedEmpty(t *testing.T) {
 	harness.NeedsEtched(t)
 	t.Parallel()
 	b, first := inFolder(t), sourceOf(t, harness.Etched)
@@ -203,12 +203,14 @@ func TestRestoreOfTheLatestStateWarnsIfTheServerRestartedEmpty(t *testing.T) {
 	balancer := laggingBalancerTo(t, first)
 	running := b.started(t, balancer.url)
 	require.NotContains(t, restore(), "warning")
+	require.NotContains(t, b.must(t, "status"), "revision fell")
 
 	balancer.switchTo(sourceOf(t, harness.Etched))
 	first.Server.Kill()
 	running.saysInTheEnd("stored a base", 2)
 	output := restore()
 	require.Contains(t, output, "warning: the cluster's revision fell from 2 to 1")
+	require.Contains(t, b.must(t, "status"), "warning: the cluster's revision fell from 2 to 1")
 	_, advice, _ := strings.Cut(output, "add --timeline ")
 	require.NotContains(t, restore("--timeline", strings.Fields(advice)[0]), "warning")
 }

@@ -111,7 +111,7 @@ impl RevisionSpec {
             ));
         }
         if self == Self::Last {
-            notes.extend(lower_revision_warning(backup, &found));
+            notes.extend(lower_revision_warning(backup));
         }
         // Check the decryption key before printing the remarks, so that the error is the only output if the key is
         // wrong.
@@ -133,7 +133,8 @@ fn last(backup: &Backup) -> Result<ResolvedRevision, Error> {
 
 /// Returns a warning if the latest state has a lower revision than the end of another timeline. A server that
 /// restarts on an empty volume causes that.
-fn lower_revision_warning(backup: &Backup, latest: &ResolvedRevision) -> Option<String> {
+pub(super) fn lower_revision_warning(backup: &Backup) -> Option<String> {
+    let latest = last(backup).ok()?;
     let others = backup.timelines.iter().filter(|timeline| timeline.name != latest.timeline.name);
     let ends = others.filter_map(|timeline| Some((timeline.name, timeline.spans().pop()?)));
     // After several empty restarts, the previous timeline is nearly empty too.
