@@ -81,10 +81,9 @@ impl<D: Disk> RaftThread<D> {
         let member = &self.member;
         let history = self.member.identity.history();
         let fault = if history.restored.is_none() {
-            let dir = member.config.paths().wal;
             DataFault::OlderCopy(lost_entries::record(
                 &self.disk,
-                &dir,
+                &member.config,
                 member.member_id,
                 commit,
                 last,

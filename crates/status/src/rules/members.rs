@@ -260,7 +260,7 @@ fn waiting(facts: &Facts<'_>, member: &Member, reason: &str) -> Finding {
     finding.advise(
         format!("{first} Otherwise replace the member, which discards its data. This command removes the member \
             permanently. Then add it again, and start it with an empty data directory and --initial-cluster-state \
-            existing."),
+            existing. If it uses --wal-dir, empty that directory too."),
         facts.at_cluster(None, &format!("etcdctl member remove {:x}", member.id())),
     )
 }

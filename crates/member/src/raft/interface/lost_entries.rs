@@ -11,7 +11,9 @@ use etched_datadir::error::StartError;
 use etched_proto::MemberId;
 use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
 
+use crate::repair::evidence::damage::and_wal_dir;
 use crate::repair::evidence::history::LogHistory;
+use crate::state::config::Config;
 
 /// The name of the marker file.
 pub(crate) const MARKER: &str = etched_datadir::paths::LOST_ENTRIES;
@@ -54,20 +56,21 @@ impl LostEntries {
     }
 }
 
-/// Writes the marker file to the WAL directory `dir`, and returns the error message with which the member stops.
+/// Writes the marker file to the WAL directory, and returns the error message with which the member stops.
 pub(crate) fn record(
     disk: &impl Disk,
-    dir: &Path,
+    config: &Config,
     member: MemberId,
     commit: u64,
     last: u64,
 ) -> String {
+    let dir = &config.paths().wal;
     if let Err(error) = (LostEntries { index: commit, witness: None }).write(disk, dir) {
         tracing::error!(error = %error, "cannot record the loss of entries; do not start this member again");
     }
     let error_text = format!("{MARKER_PREFIX}{commit}, but its raft log ends at {last}");
     tracing::error!(error = error_text, "this member has an older copy of its data");
-    format!("{error_text}. {}", advice(member.get(), None))
+    format!("{error_text}. {}", advice(config, member.get(), None))
 }
 
 /// Returns whether the WAL directory `dir` contains the marker file for lost entries.
@@ -75,21 +78,18 @@ pub(crate) fn is_recorded(disk: &impl Disk, dir: &Path) -> bool {
     disk.open(&dir.join(MARKER), OpenMode::Read).is_ok()
 }
 
-/// Refuses to start a member whose WAL in `dir` has lost entries. `is_forced` stands for `--force-new-cluster`, after
-/// which no peer relies on the member's acknowledgements.
+/// Refuses to start a member whose WAL has lost entries. After `--force-new-cluster`, no peer relies on the member's
+/// acknowledgements, so it may start.
 ///
 /// # Errors
 /// [`StartError::Replay`] with the remedy.
-pub(crate) fn check(
-    disk: &impl Disk,
-    dir: &Path,
-    member: u64,
-    is_forced: bool,
-) -> Result<(), StartError> {
+pub(crate) fn check(disk: &impl Disk, config: &Config, member: u64) -> Result<(), StartError> {
+    let dir = &config.paths().wal;
     match is_recorded(disk, dir) {
-        true if is_forced => remove_marker(disk, dir),
+        true if config.force_new_cluster => remove_marker(disk, dir),
         true => {
-            Err(StartError::Replay(format!("{}. {}", marker_message(dir), advice(member, None))))
+            let advice = advice(config, member, None);
+            Err(StartError::Replay(format!("{}. {advice}", marker_message(dir))))
         }
         false => Ok(()),
     }
@@ -112,10 +112,11 @@ pub(crate) fn marker_message(dir: &Path) -> String {
 
 /// Returns the advice for the operator. `has_quorum` says whether the other members can form a quorum to remove this
 /// member, and is `None` if they were not queried.
-pub(crate) fn advice(member: u64, has_quorum: Option<bool>) -> String {
+pub(crate) fn advice(config: &Config, member: u64, has_quorum: Option<bool>) -> String {
+    let wal = and_wal_dir(config);
     let replace = format!(
         "replace the member: ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member remove {member:x}, delete its data \
-         directory, ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member add NAME --peer-urls PEER_URL, and start it with \
+         directory{wal}, ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member add NAME --peer-urls PEER_URL, and start it with \
          --initial-cluster-state existing"
     );
     let recover = "start the stopped members. If there is still no quorum, stop all members, and run etchedutl \

@@ -165,7 +165,7 @@ impl Damage {
         let id = member.map_or_else(|| "ID".to_owned(), |id| format!("{id:x}"));
         let name = &config.name;
         let urls = config.advertise_peer_urls.join(",");
-        let wal = wal_dir.map_or_else(String::new, |wal| format!(" and {wal}"));
+        let wal = and_wal_dir(config);
         format!(
             "{reason}. If the other members cannot form a quorum without this one, stop them, and run etchedutl \
              recover on their data directories. Otherwise replace this member: ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl \
@@ -173,6 +173,11 @@ impl Damage {
              {dir}{wal} away, and start it with --initial-cluster-state existing{gate}"
         )
     }
+}
+
+/// The words to add wherever advice tells the operator to discard the data directory. Empty without `--wal-dir`.
+pub(crate) fn and_wal_dir(config: &Config) -> String {
+    config.wal_dir.as_ref().map_or_else(String::new, |wal| format!(" and {}", wal.display()))
 }
 
 fn is_bad_sector(error: &TakeOverError, store: &Path) -> bool {

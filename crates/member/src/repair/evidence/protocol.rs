@@ -70,8 +70,7 @@ pub struct Standby {
     pub damage: Option<String>,
     /// Distinguishes this process from another one with the same settings.
     pub nonce: u64,
-    /// The digest of the current request's [`Ticket`], or empty if there is none. Only the previous release sends
-    /// `None`.
+    /// The digest of the current request's [`Ticket`], or empty if there is none. Only etched 0.1.0 sends `None`.
     pub digest: Option<Vec<u8>>,
     /// The last index and the history of the WAL, if the WAL is intact.
     pub log: Option<(u64, LogHistory)>,

@@ -79,8 +79,7 @@ impl Survey {
     }
 
     /// Returns whether a cluster with a different history is active and expects a member at `urls`. A peer that runs
-    /// etcd or the previous etched release counts as active even without a leader, because it would mix the two
-    /// histories.
+    /// etcd or etched 0.1.0 counts as active even without a leader, because it would mix the two histories.
     pub(crate) fn has_active_fork(
         &self,
         own: Caller,

@@ -52,8 +52,8 @@ pub(super) async fn send(
     let permit =
         Arc::clone(&state.repair.send_permit).try_acquire_owned().map_err(|_| Refusal::Busy)?;
     if request.ticket.is_none() {
-        // A request without a ticket comes from the previous etched release. That release has no log history, and needs
-        // a store that is not behind its WAL.
+        // A request without a ticket comes from etched 0.1.0. That release has no log history, and needs a store
+        // that is not behind its WAL.
         state.reads.wait_for_linearizable_read().await.map_err(Refusal::NoQuorum)?;
     }
     check_no_corrupt_alarm(&state.cluster, state.member_id)?;

@@ -22,9 +22,9 @@ pub(super) async fn fetch_status(
     status.map_err(|error| Refusal::Unreachable { url: urls.join(","), reason: error.to_string() })
 }
 
-/// Returns the status of the process at `urls`, provided that it sent `ticket` to the local member. The previous etched
-/// release does not send tickets and passes this check without one, so the caller must verify the sender in another way
-/// if `ticket` is `None`.
+/// Returns the status of the process at `urls`, provided that it sent `ticket` to the local member. etched 0.1.0 does
+/// not send tickets and passes this check without one, so the caller must verify the sender in another way if `ticket`
+/// is `None`.
 pub(super) async fn check_ticket(
     member: &MemberState,
     urls: &[String],

@@ -94,7 +94,7 @@ fn step_for_older_copy<D: Disk>(
     let disk = &state.files.disk;
     let dir = &state.files.paths.wal;
     let cause = lost_entries::marker_message(dir);
-    let advice = lost_entries::advice(own.member_id, Some(survey.has_quorum()));
+    let advice = lost_entries::advice(state.config, own.member_id, Some(survey.has_quorum()));
     if survey.no_peer_can_help(|view| view.history.is_some()) {
         return Err(StartError::Bootstrap(format!("{cause}. {advice}")));
     }

@@ -310,8 +310,7 @@ async fn survey_peers<D: Disk>(
 ) -> Survey {
     let config = state.config;
     let others = state.survey_targets();
-    let waiting =
-        state.endpoints.phase().expects_help().then(|| config.advertise_peer_urls.clone());
+    let waiting = state.endpoints.phase().expects_help().then(|| state.own_urls().to_vec());
     let standby = match state.endpoints.phase() {
         Phase::Waiting(reason) => Some((state.own_urls().to_vec(), reason.name().to_owned())),
         _ => None,

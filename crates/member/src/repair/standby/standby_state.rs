@@ -15,7 +15,7 @@ use etched_wal::disk::{Disk, OpenMode};
 use super::endpoints::StandbyEndpoints;
 use crate::lifecycle::WaitReason;
 use crate::peers::links::client::PeerClient;
-use crate::repair::evidence::damage::{Damage, DataFault};
+use crate::repair::evidence::damage::{Damage, DataFault, and_wal_dir};
 use crate::repair::evidence::files::{PeersFile, RepairFiles};
 use crate::repair::evidence::history::LogHistory;
 use crate::repair::evidence::protocol::{Standby, Status};
@@ -97,14 +97,15 @@ impl Step {
         let cause = DataFault::OtherHistory { history: LogHistory::default(), others: Vec::new() }
             .to_string();
         let dir = config.data_dir.display();
+        let wal = and_wal_dir(config);
         let prerequisite =
             if survey.has_quorum() { "" } else { "start them until they have a quorum, and " };
         let advice = format!(
             "during a restore or a rollback, continue until it is complete on all members. Otherwise decide which \
              side has the right data. If the others are right, {prerequisite}replace this member: \
              ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member remove ID, ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member add \
-             NAME --peer-urls PEER_URL, move {dir} away, and start it with --initial-cluster-state existing. If this \
-             one is right, stop all members, and run etchedutl recover on {dir}"
+             NAME --peer-urls PEER_URL, move {dir}{wal} away, and start it with --initial-cluster-state existing. If \
+             this one is right, stop all members, and run etchedutl recover on {dir}"
         );
         Self::Wait(Wait {
             reason: WaitReason::OtherHistory,
@@ -168,8 +169,9 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
                 Some(format!("it has damage of the kind {}", damage.kind.name()))
             }
             Some(DataFault::FullDisk(full_disk)) => {
-                let urls = full_disk.members.iter().map(|member| member.peer_urls.clone());
-                peer_urls = urls.filter(|urls| *urls != config.advertise_peer_urls).collect();
+                let others =
+                    full_disk.members.iter().filter(|member| member.id != full_disk.own.member_id);
+                peer_urls = others.map(|member| member.peer_urls.clone()).collect();
                 Some("its disk is full".to_owned())
             }
             _ => has_log

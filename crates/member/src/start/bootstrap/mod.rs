@@ -173,7 +173,7 @@ pub fn boot<D: Disk>(
         // If the removal fails, the only cost is that the next startup verifies all records again.
         let _ = disk.remove(&paths.read_all_records());
     }
-    lost_entries::check(&disk, &paths.wal, log.member_id, config.force_new_cluster)?;
+    lost_entries::check(&disk, &config, log.member_id)?;
     let files = RepairFiles::new(disk.clone(), &config);
     let saved =
         log.reconcile_peers_file(files.peers(), found.applied, store.reader().current_revision());
