@@ -83,6 +83,8 @@ pub async fn end_service(
     pause: impl AsyncFn(Duration),
 ) {
     let member = &frontend.latest().member;
+    // Keep-alive streams end once everything else has drained, which must not be before the last wait here.
+    let _delays_drain = frontend.draining.subscribe();
     transfer_leadership(member, &pause).await;
     let has_resigned = !member.raft.is_leader();
     let began = clock::now();
