@@ -100,11 +100,20 @@ impl Client {
                 && !disturbance.hits_leader
                 && issued_at.is_some_and(|at| at + DETECTION_DELAY < disturbance.began)
         };
+        let keeps_rights = |instance: ServerInstance| {
+            let known_index = world.known_at(instance, began);
+            let history = world.history();
+            let current = &history.model.current().users;
+            let mut states = history.model.states_since(known_index).iter();
+            states.all(|state| state.users.has_same_rights(current, self.user))
+        };
         (rpc.is_local || rpc.name == rpc::TIME_TO_LIVE.name)
+            // The model does not record the changes of the guest's password.
             && self.user != GUEST
             && instances.len() == 1
             && !self.is_proxied()
             && world.liveness.sole(began).is_some_and(lags)
+            && keeps_rights(instances[0])
     }
 
     /// Whether the member had to check a call against the current users. A local call need not without a quorum.

@@ -47,6 +47,13 @@ impl Default for Users {
 }
 
 impl Users {
+    /// Whether `user` has the same roles in `other`, with the same permissions.
+    pub(crate) fn has_same_rights(&self, other: &Self, user: &str) -> bool {
+        let roles = self.users.get(user);
+        roles == other.users.get(user)
+            && roles.into_iter().flatten().all(|role| self.roles.get(role) == other.roles.get(role))
+    }
+
     pub(super) fn apply(&mut self, command: &UserCommand) -> Result<(), Error> {
         match command {
             UserCommand::Enable => {
