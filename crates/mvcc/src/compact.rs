@@ -83,16 +83,15 @@ impl Compaction {
         if limit < scheduled && limit <= self.state.finished.unwrap_or(-1) {
             return None;
         }
-        let compact_revision = scheduled.min(limit);
+        // A pass over the keys finishes before a later compaction starts its own. If each compaction restarted the pass,
+        // frequent compactions would never reach the last keys.
+        let compact_revision = self.cursor.as_ref().map_or(scheduled.min(limit), |(at, _)| *at);
         let mut shared = self.core.shared.write();
         assert!(compact_revision <= shared.compact_revision, "only unreadable records are pruned");
         if self.core.pins.lowest().is_some_and(|lowest| lowest < compact_revision) {
             return None;
         }
-        let from = match self.cursor.take() {
-            Some((at, from)) if at == compact_revision => from,
-            _ => Vec::new(),
-        };
+        let from = self.cursor.take().map(|(_, from)| from).unwrap_or_default();
         let mut sweep = Sweep::default();
         match shared.tree.sweep(&from, compact_revision, budget.max(1), &mut sweep.dropped) {
             Some(resume) => self.cursor = Some((compact_revision, resume)),

@@ -286,7 +286,7 @@ impl Store {
     /// revisions at most, so that it stays short. Does nothing while a reader or a [`HashJob`] still reads below the
     /// compact revision.
     ///
-    /// Returns None if there is nothing to do now. Otherwise call this again until `finished` is set.
+    /// Returns None if there is nothing to do now. Otherwise call this again until `finished` is the compact revision.
     pub fn sweep(&mut self, budget: usize) -> Option<Sweep> {
         self.sweep_to(i64::MAX, budget)
     }

@@ -23,8 +23,8 @@ pub(super) struct PendingCompactions {
     removed: u64,
     /// The end of the pause after the last slice.
     pub(super) paused_until: Option<Instant>,
-    /// Clients that wait for the compacted records to be removed.
-    waiters: Vec<Waiter>,
+    /// Clients that wait for the compacted records to be removed, each with its compact revision.
+    waiters: Vec<(i64, Waiter)>,
     /// Clients whose compaction has been swept. They get a response once the removal reaches the database file.
     swept_waiters: Vec<Waiter>,
 }
@@ -48,13 +48,14 @@ impl Apply {
         is_physical: bool,
         waiter: Option<Waiter>,
     ) -> Option<Waiter> {
-        self.compactions.began = Some(began);
-        tracing::info!(revision = self.member.reader.compact_revision(), "compact tree index");
+        self.compactions.began.get_or_insert(began);
+        let revision = self.member.reader.compact_revision();
+        tracing::info!(revision, "compact tree index");
         self.member.store.flush.sweeping.store(self.applier.is_sweeping(), Ordering::Release);
         if !is_physical {
             return waiter;
         }
-        self.compactions.waiters.push(waiter?);
+        self.compactions.waiters.push((revision, waiter?));
         self.member.raft.status.removals_awaited.fetch_add(1, Ordering::Relaxed);
         None
     }
@@ -118,14 +119,16 @@ impl Apply {
         metrics.compaction_pause.observe(millis(started));
         metrics.compaction_keys.inc_by(swept.records as u64);
         self.compactions.removed += swept.records as u64;
-        if let Some(finished) = swept.finished.filter(|_| !self.applier.is_sweeping()) {
+        if let Some(finished) = swept.finished {
             let compactions = &mut self.compactions;
-            compactions.swept_waiters.append(&mut compactions.waiters);
+            let covered = compactions.waiters.extract_if(.., |(revision, _)| *revision <= finished);
+            compactions.swept_waiters.extend(covered.map(|(_, waiter)| waiter));
             let took = clock::since(compactions.began.unwrap_or(self.member.lifecycle.started));
             let removed_keys = std::mem::take(&mut compactions.removed);
             if let Some(began) = compactions.began.take() {
                 metrics.compaction_total.observe(millis(began));
             }
+            compactions.began = self.applier.is_sweeping().then(clock::now);
             self.member.raft.mark_compacted();
             let sizes = self.member.store.measured_sizes();
             tracing::info!(

@@ -502,3 +502,31 @@ fn at_most_two_large_ranges_get_an_index_copy_to_unblock_compaction() {
         assert_eq!(range.window(1 << 20, true), Err(Error::Compacted));
     }
 }
+
+#[test]
+fn frequent_compactions_reach_the_last_key() {
+    let mut rig = Rig::new();
+    let keys: Vec<String> = (0..1000).map(|number| format!("key{number:04}")).collect();
+    for key in &keys {
+        rig.put(key, "old");
+    }
+    let last_old = Revision::start_of(rig.store.current_revision());
+    for key in &keys {
+        rig.put(key, "new");
+    }
+    // Before each step, the first key gets more history and another compaction arrives.
+    let steps = (0..keys.len()).map(|_| {
+        rig.put(&keys[0], "newer");
+        drop(rig.store.compact(rig.store.current_revision()).unwrap());
+        rig.sweep(1).expect("a compaction is pending")
+    });
+    let steps: Vec<_> = steps.collect();
+    assert!(steps.iter().any(|step| step.dropped.contains(&last_old)));
+    assert!(steps.iter().any(|step| step.finished.is_some()));
+
+    let mut finished = steps.last().and_then(|step| step.finished);
+    while let Some(step) = rig.sweep(1) {
+        finished = step.finished;
+    }
+    assert_eq!(finished, Some(rig.store.compact_revision()));
+}
