@@ -93,6 +93,9 @@ func (w *watcher) run(ctx context.Context) {
 func (w *watcher) watch(outer context.Context, one *watch) {
 	ctx, cancel := context.WithTimeout(outer, time.Duration(500+w.rng.Intn(6000))*time.Millisecond)
 	defer cancel()
+	if w.rng.Intn(2) == 0 {
+		w.awaitProgress(ctx)
+	}
 	channel := w.client.Watch(ctx, keysFrom, clientv3.WithRange(keysEnd), clientv3.WithRev(one.From),
 		clientv3.WithPrevKV(), clientv3.WithProgressNotify())
 	ask := time.NewTicker(time.Duration(20+w.rng.Intn(200)) * time.Millisecond)
@@ -108,6 +111,18 @@ func (w *watcher) watch(outer context.Context, one *watch) {
 			}
 			w.take(one, answer)
 		}
+	}
+}
+
+// awaitProgress requests progress for a second watch on the same stream. etched then reports each new revision for a
+// while, so the next watch catches up during those notifications.
+func (w *watcher) awaitProgress(ctx context.Context) {
+	idle := w.client.Watch(ctx, keysFrom+"-idle", clientv3.WithProgressNotify())
+	_ = w.client.RequestProgress(ctx)
+	// etcd could otherwise send this response after it has created the next watch. A response can also be lost.
+	select {
+	case <-idle:
+	case <-time.After(time.Second):
 	}
 }
 
