@@ -21,7 +21,9 @@ pub(crate) async fn exchange(
             .expect("writing to a String cannot fail");
     }
     let length = request.body().len();
-    write!(head, "host: localhost\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n")
+    // After `connection: close`, the server would not read the EOF of a half-close.
+    let connection = if half_closes { "keep-alive" } else { "close" };
+    write!(head, "host: localhost\r\nconnection: {connection}\r\ncontent-length: {length}\r\n\r\n")
         .expect("writing to a String cannot fail");
     socket.write_all(&[head.as_bytes(), request.body()].concat()).await.ok()?;
     if half_closes {

@@ -40,6 +40,9 @@ pub(super) async fn inject_at(
 ) {
     world.log(format_args!("{fault:?} at m{} for {duration:?}", machine.number));
     world.count("faults", 1);
+    let has_watches = machine.api().is_some_and(|api| api.member.hub.counters().watchers > 0);
+    let must_resume = has_watches && world.has_model() && world.history().compacted() > 1;
+    world.count("faults under watches after a compaction", usize::from(must_resume));
     // These have more than one target, or strike at an unknown time.
     let affects_several = matches!(
         fault,

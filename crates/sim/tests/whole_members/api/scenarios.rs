@@ -46,6 +46,22 @@ const SCENARIOS: &[Scenario] = &[
     ("json-during-exile", "JSON calls that outwait an exile", 1, json_during_exile),
     ("proxy-and-hung-disk", "proxied calls that avoid a hung disk", 1, proxy_and_hung_disk),
     ("proxy-and-denial", "shared watches denied", 2, proxy_and_denial),
+    (
+        "proxy-and-compacted-watch",
+        "progress requests beside a compacted watch",
+        8,
+        proxy_and_compacted_watch,
+    ),
+    ("proxy-and-restart", "faults under watches after a compaction", 2, proxy_and_restart),
+    ("proxy-and-freeze", "faults under watches after a compaction", 2, proxy_and_freeze),
+    ("half-closed-ranges", "large responses after a half-close", 1, half_closed_ranges),
+    (
+        "lock-repeated-after-restart",
+        "keys from before a restart cleaned up",
+        2,
+        lock_repeated_after_restart,
+    ),
+    ("sessions-during-hang", "logins redirected from a hung disk", 1, sessions_during_hang),
 ];
 
 pub(super) fn all() -> Vec<Goal> {
@@ -259,6 +275,63 @@ fn proxy_and_denial(script: &mut Script) {
     script.clients(4, 3, Workload::ChangeRights);
 }
 
+/// Some watches begin at a compacted revision, and their clients leave them on the stream.
+fn proxy_and_compacted_watch(script: &mut Script) {
+    script.add_proxy();
+    script.keep_watches_quiet();
+    script.clients(5, 2, Workload::Compact);
+    script.clients(7, 16, Workload::Watch);
+}
+
+/// The proxy's only endpoint restarts. Only the clients' progress requests have moved their watches past the compaction.
+fn proxy_and_restart(script: &mut Script) {
+    script.add_proxy().endpoints = 1;
+    script.keep_watches_quiet();
+    script.plan.settings.retention = Duration::from_secs(4);
+    script.clients(1, 8, Workload::Watch);
+    script.clients(12, 2, Workload::Compact);
+    script.add(14, Kind::FaultAt(Fault::Kill, OTHER, Duration::from_secs(1)));
+}
+
+/// A member freezes. Only the proxy's own progress requests have moved its watches past the compaction.
+fn proxy_and_freeze(script: &mut Script) {
+    script.add_proxy();
+    script.keep_watches_quiet();
+    script.plan.settings.retention = Duration::from_secs(13);
+    script.clients(1, 8, Workload::QuietWatch);
+    script.clients(19, 2, Workload::Compact);
+    script.fault(20, Fault::Freeze, 10);
+}
+
+/// Some JSON clients half-close their connections, and then receive more than their sockets hold.
+fn half_closed_ranges(script: &mut Script) {
+    script.plan.settings.auth = Auth::Off;
+    script.plan.settings.large_values = 100;
+    script.clients(0, 24, Workload::Keys);
+}
+
+/// A single member restarts under waiting Locks. Their clients repeat the calls, and give up later.
+fn lock_repeated_after_restart(script: &mut Script) {
+    let settings = &mut script.plan.settings;
+    settings.auth = Auth::Off;
+    settings.size = 1;
+    settings.victim = None;
+    script.clients(0, 24, Workload::Lock);
+    for at in [4, 12, 20] {
+        script.add(at, Kind::FaultAt(Fault::Kill, OTHER, Duration::from_millis(300)));
+    }
+}
+
+/// Without `RedirectClients`, clients log in for their keep-alive streams at a follower that applies nothing.
+fn sessions_during_hang(script: &mut Script) {
+    script.plan.settings.set_gate(Gate::RedirectClients, false);
+    script.client_settings(Style::Go, 3);
+    script.lead(OTHER);
+    script.clients(0, 1, Workload::Pulse);
+    script.fault(10, Fault::HangApply, 22);
+    script.clients(21, 24, Workload::Lease);
+}
+
 /// A plan that is being written. Times are in seconds.
 struct Script {
     plan: Plan,
@@ -297,14 +370,21 @@ impl Script {
     }
 
     /// Sends all gRPC clients through a proxy that knows every member.
-    fn add_proxy(&mut self) {
-        self.plan.settings.proxy = Some(ProxySettings {
+    fn add_proxy(&mut self) -> &mut ProxySettings {
+        self.plan.settings.proxy.insert(ProxySettings {
             share: 100,
             endpoints: self.plan.settings.size,
             latency: Duration::from_millis(1),
             sync_interval: Duration::ZERO,
             ordering: false,
-        });
+        })
+    }
+
+    /// Keeps the revision rising, while watches get neither events nor periodic progress notifications.
+    fn keep_watches_quiet(&mut self) {
+        self.plan.settings.auth = Auth::Off;
+        self.plan.settings.config.watch_progress_interval = Duration::from_secs(600);
+        self.clients(0, 4, Workload::OwnLock);
     }
 }
 

@@ -387,6 +387,7 @@ impl Client {
             Err(status) => self.check_failure(&attempt, status),
         }
         self.count_rare_attempt(&attempt, result.as_ref().err());
+        self.count_large_response(result.as_ref().map_or(0, Message::encoded_len));
         let needs_token = attempt.needs_current_token();
         let name = rpc.name;
         match (&result, token) {

@@ -68,11 +68,8 @@ impl Client {
     pub(crate) fn is_steered_since(&self, time: Instant, is_redirectable: bool) -> bool {
         let world = &self.world;
         let Some(fault) = world.liveness.lasting(time, STEERING) else { return false };
-        // A member cannot notice that its disk hangs until it has an entry to write or to apply.
-        let index_at = |time| world.history().index_at(time);
-        let is_unnoticed =
-            fault.is_disk_fault() && index_at(time - STEERING) == index_at(fault.began);
-        if is_unnoticed || world.liveness.has_split_vote_since(time) {
+        if !self.is_noticeable(&fault, time - STEERING) || world.liveness.has_split_vote_since(time)
+        {
             return false;
         }
         if self.is_proxied() {
@@ -89,6 +86,13 @@ impl Client {
             && (fault.fault == Fault::Kill
                 || is_hidden && self.style != Style::Json
                 || is_redirected && fault.makes_unfit())
+    }
+
+    /// Whether `fault`, which began before `time`, had an effect by then. A member cannot notice that its disk hangs
+    /// until it has an entry to write or to apply.
+    pub(crate) fn is_noticeable(&self, fault: &Disturbance, time: Instant) -> bool {
+        let index_at = |time| self.world.history().index_at(time);
+        !fault.is_disk_fault() || index_at(time) > index_at(fault.began)
     }
 
     /// A follower that applies nothing still serves some calls, if it knows the token and the caller's rights are the same.

@@ -31,6 +31,13 @@ impl Client {
 
         count("calls overtaken by a change of rights", fails_with(Error::AuthOldRevision));
         count("logins during a repeated hang", self.logs_in_during_repeated_hang(attempt));
+        let is_refused = error.is_some_and(|status| status.message() == REFUSED);
+        count(
+            "logins redirected from a hung disk",
+            attempt.is(&rpc::AUTHENTICATE)
+                && is_hit_by(Fault::HangApply)
+                && (is_refused || fails_with(Error::Redirect)),
+        );
         count(
             "half-closed Unlocks",
             self.half_closes && attempt.is(&rpc::UNLOCK) && error.is_none(),
@@ -52,7 +59,6 @@ impl Client {
 
         let has_new_token =
             token.is_some_and(|token| world.known_at(instance, began) <= token.login_index);
-        let is_refused = error.is_some_and(|status| status.message() == REFUSED);
         if has_new_token && is_hit_by(Fault::Isolate) {
             let is_renewal = attempt.is(&rpc::KEEP_ALIVE);
             let is_redirected = is_refused || fails_with(Error::Redirect);
@@ -68,6 +74,12 @@ impl Client {
         let was_accepted =
             token.is_some_and(|token| token.accepted_by.borrow().contains(&instance));
         count("tokens kept across a snapshot", is_older && was_accepted && error.is_none());
+    }
+
+    /// Counts a response that the server had to write in several parts after the client had half-closed its connection.
+    pub(super) fn count_large_response(&self, bytes: usize) {
+        let is_large = self.half_closes && bytes > self.route.buffer_bytes;
+        self.world.count("large responses after a half-close", usize::from(is_large));
     }
 
     /// Counts a call that requires a leader, at a member that has installed a snapshot and knows no leader yet.

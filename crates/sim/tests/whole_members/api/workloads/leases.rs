@@ -263,19 +263,20 @@ impl Keeper {
         opening.await
     }
 
-    /// A member without a quorum must not delay the login of a client that has other endpoints.
+    /// A member without a quorum, or whose disk hangs, must not delay the login of a client that has other endpoints.
     fn check_login_was_not_kept(&self, began: Instant) {
         let liveness = &self.client.world.liveness;
-        let is_cut_off = liveness.sole(began).is_some_and(|disturbance| {
-            matches!(disturbance.fault, Fault::Isolate | Fault::Exile)
-                && disturbance.began + STEERING <= began
+        // Without `RedirectClients`, a hanging disk counts only after a request timeout.
+        let stall = self.client.world.settings.config.request_timeout() + RETRY;
+        let is_unfit = liveness.sole(began).is_some_and(|fault| {
+            let delay = if fault.is_disk_fault() { stall } else { STEERING };
+            fault.makes_unfit()
+                && fault.began + delay <= began
+                && self.client.is_noticeable(&fault, began - delay)
         });
         let must_succeed =
-            is_cut_off && self.client.endpoints.len() > 1 && !liveness.has_split_vote_since(began);
-        assert!(
-            !must_succeed || began.elapsed() < STEERING,
-            "a member without a quorum blocks a login"
-        );
+            is_unfit && self.client.endpoints.len() > 1 && !liveness.has_split_vote_since(began);
+        assert!(!must_succeed || began.elapsed() < STEERING, "a faulty member blocks a login");
     }
 
     /// With two endpoints, each login can reach the healthy member and each stream the isolated one, unless that member
@@ -394,6 +395,8 @@ pub(super) async fn run(world: &Rc<World>, rng: &mut Rng) {
     };
     let prefix = rng.pick(&[KEYS, SECRETS]);
     let until = Instant::now() + millis(rng, &[2000, 10_000, 30_000]);
+    // The client's calls take turns at its endpoints, so a pause changes where the first renewal logs in.
+    sleep(millis(rng, &[0, 100])).await;
     while Instant::now() < until && !world.is_over() {
         if rng.chance(50) {
             keys::put(&client, prefix, session.id, rng).await;

@@ -313,6 +313,12 @@ impl Candidate {
                     "repeated calls abandoned at their turn",
                     usize::from(is_next && own_key.version > 1),
                 );
+                let opened_at = machine.and_then(|machine| machine.opened_at.get());
+                let is_older = Some(history.time_of(own_key.create_revision)) < opened_at;
+                world.count(
+                    "keys from before a restart cleaned up",
+                    usize::from(is_older && turn.is_none()),
+                );
                 return;
             }
             if has_exited {

@@ -51,6 +51,8 @@ struct Follower<'a> {
     /// Whether the client also cancels a watcher that the server has canceled. Until it does, a member answers no progress
     /// request on the stream, as in etcd. The proxy answers anyway.
     confirms_cancellations: bool,
+    /// Whether the stream has a canceled watcher that the client has not confirmed.
+    has_unconfirmed: bool,
     /// When the client has repeated a compacted watch.
     repetitions: Vec<Instant>,
 }
@@ -138,6 +140,7 @@ impl<'a> Follower<'a> {
             received_bytes: 0,
             fragments: None,
             asked_at: None,
+            has_unconfirmed: false,
             repetitions: Vec::new(),
         };
         (0..follower.watchers.len()).for_each(|index| follower.create(index));
@@ -226,6 +229,10 @@ impl<'a> Follower<'a> {
                 && watcher.missing(&history).is_none()
         };
         if self.watchers.iter().all(is_current) {
+            let has_others = self.has_unconfirmed && self.watchers.len() > 1;
+            self.client
+                .world
+                .count("progress requests beside a compacted watch", has_others.into());
             self.asked_at.get_or_insert_with(Instant::now);
         }
     }
@@ -393,6 +400,7 @@ impl<'a> Follower<'a> {
         if self.confirms_cancellations {
             self.replace(index);
         } else {
+            self.has_unconfirmed = true;
             self.create(index);
         }
         true
