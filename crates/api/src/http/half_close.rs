@@ -125,11 +125,13 @@ pub struct Reader<S> {
     /// The result of the latest write: `Pending` if it blocked. `poll_eof` resets this to `None` once it has delayed
     /// the EOF for a completed write.
     last_write: Option<Poll<()>>,
+    /// Wakes a read whose EOF is hidden until a blocked write completes.
+    blocked_reader: Option<Waker>,
 }
 
 impl<S> Reader<S> {
     pub fn new(stream: S, half_close: HalfCloseState) -> Self {
-        Self { stream, half_close, end: None, last_write: None }
+        Self { stream, half_close, end: None, last_write: None, blocked_reader: None }
     }
 
     pub const fn stream(&self) -> &S {
@@ -146,6 +148,8 @@ impl<S> Reader<S> {
             if write.is_ready() {
                 self.last_write = None;
                 cx.waker().wake_by_ref();
+            } else {
+                self.blocked_reader = Some(cx.waker().clone());
             }
             return Poll::Pending;
         }
@@ -194,6 +198,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Reader<S> {
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
         self.last_write = Some(if written.is_ready() { Poll::Ready(()) } else { Poll::Pending });
+        if let Some(reader) = self.blocked_reader.take_if(|_| written.is_ready()) {
+            reader.wake();
+        }
         written
     }
 
@@ -246,6 +253,23 @@ mod tests {
         client.read_u32().await.expect("the client reads the first half");
         reader.write_all(b"onse").await.expect("the second half is written");
         assert!(reader.read_u8().await.is_err());
+    }
+
+    #[tokio::test(flavor = "current_thread", start_paused = true)]
+    async fn waiting_read_gets_eof_when_a_blocked_write_completes() {
+        let (mut client, server) = tokio::io::duplex(4);
+        client.shutdown().await.expect("the write side shuts down");
+        let (mut reads, mut writes) =
+            tokio::io::split(Reader::new(server, HalfCloseState::default()));
+        let hour = Duration::from_secs(3600);
+        let writing = tokio::spawn(async move { writes.write_all(b"response").await });
+        tokio::time::sleep(hour).await;
+        let reading = tokio::spawn(async move { reads.read_u8().await });
+        tokio::time::sleep(hour).await;
+        assert!(!writing.is_finished() && !reading.is_finished());
+        client.read_u64().await.expect("the client reads the whole response");
+        let read = tokio::time::timeout(hour, reading).await.expect("the read is woken");
+        assert!(read.expect("the task does not panic").is_err());
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
