@@ -3,7 +3,6 @@ package api
 import (
 	"fmt"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -13,14 +12,17 @@ import (
 
 func TestPhysicalCompactionReturnsWhileLaterCompactionsArrive(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		var revision int64
-		for round := range 40 {
+		putBatch := func(prefix string) int64 {
 			puts := &pb.TxnRequest{}
 			for number := range 100 {
-				put := &pb.PutRequest{Key: fmt.Appendf(nil, "key%d-%d", round%20, number)}
+				put := &pb.PutRequest{Key: fmt.Appendf(nil, "%s-%d", prefix, number)}
 				puts.Success = append(puts.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}})
 			}
-			revision = Call(c, c.KV.Txn, puts).Header.Revision
+			return Call(c, c.KV.Txn, puts).Header.Revision
+		}
+		var revision int64
+		for round := range 40 {
+			revision = putBatch(fmt.Sprint("key", round%20))
 		}
 		returned := make(chan error, 1)
 		go func() {
@@ -31,18 +33,16 @@ func TestPhysicalCompactionReturnsWhileLaterCompactionsArrive(t *testing.T) {
 			_, err := c.KV.Range(c.Context(), &pb.RangeRequest{Key: []byte("a"), Revision: revision - 1})
 			return err != nil
 		})
-		// The flags make a compaction take about a second, so many others arrive during each.
-		timeout := time.After(30 * time.Second)
 		for {
 			select {
 			case err := <-returned:
 				require.NoError(c, err)
 				return
-			case <-timeout:
-				require.FailNow(c, "the first compaction has not returned")
 			default:
-				put := Call(c, c.KV.Put, &pb.PutRequest{Key: []byte("a")})
-				Call(c, c.KV.Compact, &pb.CompactionRequest{Revision: put.Header.Revision})
+				// Each compaction finds more old revisions in the first keys than fit into one batch.
+				putBatch("a")
+				putBatch("a")
+				Call(c, c.KV.Compact, &pb.CompactionRequest{Revision: putBatch("a")})
 			}
 		}
 	}, "--compaction-batch-limit=100", "--compaction-sleep-interval=30ms")

@@ -508,15 +508,15 @@ fn frequent_compactions_reach_the_last_key() {
     let mut rig = Rig::new();
     let keys: Vec<String> = (0..1000).map(|number| format!("key{number:04}")).collect();
     for key in &keys {
-        rig.put(key, "old");
+        rig.put(key.clone(), "old");
     }
     let last_old = Revision::start_of(rig.store.current_revision());
     for key in &keys {
-        rig.put(key, "new");
+        rig.put(key.clone(), "new");
     }
     // Before each step, the first key gets more history and another compaction arrives.
     let steps = (0..keys.len()).map(|_| {
-        rig.put(&keys[0], "newer");
+        rig.put(keys[0].clone(), "newer");
         drop(rig.store.compact(rig.store.current_revision()).unwrap());
         rig.sweep(1).expect("a compaction is pending")
     });
