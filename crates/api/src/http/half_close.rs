@@ -16,7 +16,7 @@ use tokio::time::{Instant, Sleep};
 
 /// Time allowed for reading the rest of a request after a half-close. It can be short, because the data is already
 /// buffered.
-const PARTIAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+pub const PARTIAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state that the reader of a connection shares with its requests. HTTP/1 has at most one request at a time.
 #[derive(Debug, Clone, Default)]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use etched_api::http::half_close::PARTIAL_REQUEST_TIMEOUT;
 use etched_apply::error::Error;
 use etched_authentication::Credentials;
 use etched_member::lifecycle::Impairment;
@@ -169,8 +170,11 @@ impl Client {
         else {
             return;
         };
-        // A starting member discards half-closed connections in its backlog, with or without a snapshot.
-        let is_discarded = self.half_closes && machine.opened_at.get() >= Some(began);
+        // With or without a snapshot, a member discards a half-closed connection if it is in the backlog at the start,
+        // or if its stream has to wait before the request is read.
+        let has_waited = attempt.is(&rpc::KEEP_ALIVE) && began.elapsed() >= PARTIAL_REQUEST_TIMEOUT;
+        let is_discarded =
+            self.half_closes && (machine.opened_at.get() >= Some(began) || has_waited);
         assert!(
             is_discarded
                 || !(rpc.survives_snapshot && self.is_ended_by_snapshot(rpc, instance, status)),
