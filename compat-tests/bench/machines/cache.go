@@ -4,13 +4,63 @@
 package main
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 	"time"
 	"unsafe"
 
 	"golang.org/x/sys/unix"
+
+	"etched.local/compat-tests/support/disks"
 )
+
+// pageOutBytes is the size of one process_madvise call, which accepts less than 2 GiB.
+const pageOutBytes = 1 << 30
+
+// evictCache removes the running server's files from the page cache, if --cold-cache asks for that.
+func (m *member) evictCache() error {
+	if !m.evictsCache {
+		return nil
+	}
+	// The first eviction also writes the dirty pages, which the kernel would not page out.
+	evict := func() error {
+		_, err := disks.Evict(m.dataDirectory())
+		return err
+	}
+	return runSteps(evict, m.pageOutDatabase, evict)
+}
+
+// pageOutDatabase evicts the pages that the server has mapped from its database.
+func (m *member) pageOutDatabase() error {
+	mappings, err := os.ReadFile(fmt.Sprintf("/proc/%d/maps", m.process.Pid()))
+	if err != nil {
+		return err
+	}
+	process, err := unix.PidfdOpen(m.process.Pid(), 0)
+	if err != nil {
+		return err
+	}
+	defer unix.Close(process)
+	for line := range strings.Lines(string(mappings)) {
+		if !strings.HasSuffix(line, "/member/snap/db\n") {
+			continue
+		}
+		var start, end uintptr
+		if _, err := fmt.Sscanf(line, "%x-%x", &start, &end); err != nil {
+			return err
+		}
+		for ; start < end; start += pageOutBytes {
+			vector := [2]uintptr{start, min(pageOutBytes, end-start)}
+			_, _, errno := unix.Syscall6(unix.SYS_PROCESS_MADVISE, uintptr(process), uintptr(unsafe.Pointer(&vector)), 1, unix.MADV_PAGEOUT, 0, 0)
+			if errno != 0 {
+				return fmt.Errorf("process_madvise: %w", errno)
+			}
+		}
+	}
+	return nil
+}
 
 // withMappedCache maps the cached pages of the store's file from time to time, while `work` runs. It reads nothing from the disk.
 func (m *member) withMappedCache(work func() error) error {

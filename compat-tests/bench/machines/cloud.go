@@ -44,9 +44,12 @@ func singleTasks(r *run, w workload, limits *throttle) (err error) {
 	return runSteps(
 		m.timed("cold start and first list", func() error { return runSteps(m.timed("cold start", m.start), firstList) }),
 		m.underLoad(w, "before a compaction", r.wait(r.period/4)),
+		m.evictCache,
 		m.underLoad(w, "compaction", m.compact),
 		m.underLoad(w, "after the compaction", r.wait(r.period)),
+		m.evictCache,
 		m.underLoad(w, "snapshot", m.snapshot),
+		m.evictCache,
 		m.underLoad(w, "defragmentation", m.defragment),
 		r.optional("updates after a cold start", m.reboot, m.start, m.throughput(w, "updates after a cold start")),
 		r.optional("updates with syncs", func() error { return slowSyncs(m, w) }),

@@ -40,6 +40,8 @@ type run struct {
 	// skipped matches the names of the phases that are left out.
 	skipped   *regexp.Regexp
 	mapsCache bool
+	// evictsCache is whether each maintenance task starts with an empty page cache.
+	evictsCache bool
 	// snapshotTime is the time after which a download is given up.
 	snapshotTime time.Duration
 	// sustainedRate is the updates a second that the sustained phase offers. All runs share it, and the first one sets it
@@ -81,6 +83,7 @@ func compare(args []string) error {
 	seconds := flags.Uint("seconds", 60, "the duration of the phase after a compaction; other phases take a part or a multiple of it")
 	skip := flags.String("skip", "^$", "a regular expression for the phases to leave out")
 	mapsCache := flags.Bool("map-cache", false, "map the cached pages of etched's file during the first list of cloud")
+	evictsCache := flags.Bool("cold-cache", false, "empty the page cache before the compaction, the snapshot and the defragmentation of cloud")
 	snapshotTime := flags.Duration("snapshot-time", time.Hour, "end the download of the snapshot after this time")
 	sustainedRate := flags.Float64("sustained-rate", 0, "the sustained updates a second of cloud; 0 for as many as the first server accepts")
 	if len(args) == 0 || benchmarks[args[0]].measure == nil {
@@ -114,7 +117,7 @@ func compare(args []string) error {
 		if err := os.Mkdir(directory, 0o700); err != nil {
 			return err
 		}
-		runErr := selected.measure(&run{ctx, server, *programs[server], directory, *scale, *rate, time.Duration(*seconds) * time.Second, available, results, skipped, *mapsCache, *snapshotTime, sustainedRate})
+		runErr := selected.measure(&run{ctx, server, *programs[server], directory, *scale, *rate, time.Duration(*seconds) * time.Second, available, results, skipped, *mapsCache, *evictsCache, *snapshotTime, sustainedRate})
 		if runErr = errors.Join(runErr, os.RemoveAll(directory)); runErr != nil {
 			err = errors.Join(err, fmt.Errorf("%s: %w", server, runErr))
 		}
