@@ -319,7 +319,12 @@ impl Wires {
             .sent
             .lock()
             .drain(..)
-            .map(|(message, view)| {
+            .filter_map(|(message, view)| {
+                let body = view.map(|view| Body::new(&view, true)).transpose();
+                // A machine that crashes while it reads its store sends no snapshot.
+                if body.is_err() && from.disk.has_crashed() {
+                    return None;
+                }
                 let url = url_of(message.to()).filter(|url| !self.is_cut(from.url(), url));
                 let has_request = message.entries.iter().any(|entry| !entry.data().is_empty());
                 let url = url.filter(|_| !(has_request && self.loses_requests.get()));
@@ -330,11 +335,11 @@ impl Wires {
                     self.cut(from.url(), url, duration);
                 }
                 let to = url.and_then(|url| self.member_at(&url));
-                (
+                Some((
                     to.as_ref().map(Rc::downgrade),
                     message,
-                    view.map(|view| Body::new(&view, true).expect("the store is readable")),
-                )
+                    body.expect("the store is readable"),
+                ))
             })
             .collect::<Vec<_>>();
         if addressed.is_empty() {
