@@ -3,6 +3,8 @@
 //!
 //! No run fills a quota, raises an alarm or overloads a member, so nothing justifies the errors for those.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use etched_apply::error::Error;
 use etched_cluster::member::Member;
@@ -342,7 +344,13 @@ impl Evidence<'_> {
         };
         let was_added =
             || self.history.members_since(0).flatten().any(|member| member.peer_urls == urls);
+        // A member keeps its ID when its URLs change, so their next addition in that second gets the same ID.
+        let had_urls = || {
+            let index = self.history.index_at(attempt.began - Duration::from_secs(1));
+            self.history.members_since(index).flatten().any(|member| member.peer_urls == urls)
+        };
         self.history.members_since(self.known_index).any(explains)
+            || self.is(Error::MemberExists) && attempt.is(&rpc::ADD_MEMBER) && had_urls()
             || self.is(Error::MemberNotFound) && attempt.is(&rpc::ADD_MEMBER) && was_added()
             || self.is(Error::MemberBadUrls)
                 && urls.iter().any(|url| INVALID_URLS.contains(&&**url))
