@@ -155,6 +155,8 @@ const tests = {
     await page.getByLabel("Revision").press("Enter");
     await page.getByRole("alert").getByText("To browse by time, start the console with --backup.").waitFor();
     await page.getByRole("button", { name: "Back to now" }).click();
+    // The earlier revision's tree also has config.json, so first wait until that tree is replaced.
+    await row(page, "gone").waitFor({ state: "detached" });
     await row(page, "config.json").waitFor();
     assert.equal(await row(page, "gone").count(), 0);
   },
