@@ -98,6 +98,34 @@ func TestPausedMemberDropsJSONWritesOfDisconnectedClients(t *testing.T) {
 	})
 }
 
+func TestQueuedJSONWriteIsDroppedOnDisconnect(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	// With this limit, large writes share 32 MiB.
+	server := StartIn(t, Etched, []string{"GOMEMLIMIT=256MiB"})
+	s := dialServices(t, server)
+	put := func(key string) jsonObject { return jsonObject{"key": []byte(key), "value": make([]byte, 128<<10)} }
+	require.Equal(t, http.StatusOK, readHTTPStatus(t, postJSONAndClose(t, server, "kv/put", "", put("prompt"))))
+
+	// Nothing shows that the uploads are ahead in the queue, so a write that overtakes them is tried again.
+	var key string
+	var awaited net.Conn
+	WithinSlowly(t, time.Minute, "a canceled write", func() bool {
+		for range 48 {
+			upload, err := net.Dial("tcp", server.Client)
+			require.NoError(t, err)
+			defer upload.Close()
+			_, err = fmt.Fprintf(upload, "POST /v3/kv/put HTTP/1.1\r\nHost: etcd\r\nContent-Length: %d\r\n\r\n{", 1<<20)
+			require.NoError(t, err)
+		}
+		key += "k"
+		awaited = postJSON(t, server, "kv/put", "", put("awaited"))
+		return readHTTPStatus(t, postJSONAndClose(t, server, "kv/put", "", put(key))) == statusCanceled
+	})
+	require.Equal(t, http.StatusOK, readHTTPStatus(t, awaited))
+	require.Empty(t, mustCall(t, soon(t), s.Range, &pb.RangeRequest{Key: []byte(key)}).Kvs)
+}
+
 func TestJSONUnlockWaitingForTokenIsCanceledOnDisconnect(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)

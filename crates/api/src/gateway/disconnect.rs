@@ -8,6 +8,7 @@
 //! | the write is delayed if | because |
 //! | --- | --- |
 //! | the process has just resumed from a pause | the request may have waited in the socket buffer |
+//! | it has queued for memory | the request has waited unread behind other large writes |
 //! | its auth token was issued by an entry that this member has not applied | it waits until the member catches up |
 //! | there is no leader, or the leader changes | it waits for the next leader, and is then proposed again |
 //! | the member restarts to install a snapshot | it waits for the next run |
@@ -19,6 +20,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use etched_authentication::Credentials;
+use etched_net::origin::CallContext;
 
 use crate::state::Frontend;
 use crate::state::client_closed::has_client_closed;
@@ -30,6 +32,7 @@ const EOF_WAIT: Duration = Duration::from_millis(2);
 /// before each poll of `write`, and therefore before the write is proposed.
 pub(super) async fn run_write<T>(
     frontend: &Frontend,
+    context: &CallContext,
     credentials: &Credentials,
     write: impl Future<Output = T>,
 ) -> Option<T> {
@@ -45,7 +48,8 @@ pub(super) async fn run_write<T>(
     // A Lock call may wait for longer than this run lasts.
     drop(api);
     let has_just_resumed = || raft.has_just_resumed(&frontend.config);
-    let is_delayed = must_wait || has_just_resumed();
+    let has_queued = context.waits_since.is_some();
+    let is_delayed = must_wait || has_queued || has_just_resumed();
     if is_delayed {
         tokio::time::sleep(EOF_WAIT).await;
     }

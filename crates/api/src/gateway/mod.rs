@@ -108,7 +108,8 @@ async fn call(
     let response = if routes::is_write(full_name) {
         let credentials =
             Credentials::new(grpc::GrpcHeaders::new(&grpc_request).token(), None, true);
-        let response = disconnect::run_write(&frontend, &credentials, serve(grpc_request)).await;
+        let response =
+            disconnect::run_write(&frontend, &context, &credentials, serve(grpc_request)).await;
         let Some(response) = response else { return Ok(cancelled()) };
         response
     } else {
