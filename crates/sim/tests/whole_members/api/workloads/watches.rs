@@ -32,6 +32,8 @@ const REFRESH: Duration = Duration::from_secs(12);
 const QUEUED_REVISIONS: i64 = 30;
 /// A stream's share of the watch reserve (64 MiB) while three streams are slow. A single slow stream gets 32 MiB.
 const QUEUED_BYTES: usize = 16 << 20;
+/// As in etcd, a stream's queue may be full at this many responses. Progress notifications count too.
+const QUEUED_RESPONSES: usize = 128;
 
 /// A client's side of one stream.
 struct Follower<'a> {
@@ -43,6 +45,7 @@ struct Follower<'a> {
     is_half_closed: bool,
     /// The total size of the responses so far.
     received_bytes: usize,
+    received_responses: usize,
     /// The fragments of a response so far.
     fragments: Option<pb::WatchResponse>,
     /// When the client has sent the first progress request that is still unanswered.
@@ -138,6 +141,7 @@ impl<'a> Follower<'a> {
             last_id: 0,
             is_half_closed: false,
             received_bytes: 0,
+            received_responses: 0,
             fragments: None,
             asked_at: None,
             has_unconfirmed: false,
@@ -293,6 +297,7 @@ impl<'a> Follower<'a> {
     /// Returns false if the client has to open another stream.
     fn receive(&mut self, response: pb::WatchResponse) -> bool {
         self.received_bytes += response.encoded_len();
+        self.received_responses += 1;
         let Some(response) = self.join_fragments(response) else { return true };
         let client = self.client;
         let revision = client.world.history().observe(response.header, 0);
@@ -423,8 +428,9 @@ impl<'a> Follower<'a> {
             let lacks_events =
                 installed.is_some_and(|at| self.opened <= at && compacted <= compacted_at(at));
             // Queued responses arrive before the cancellation, so the queue never held more than the client has received.
-            let is_full =
-                world.settings.budgets.limit.is_some() || self.received_bytes >= QUEUED_BYTES;
+            let is_full = world.settings.budgets.limit.is_some()
+                || self.received_bytes >= QUEUED_BYTES
+                || self.received_responses >= QUEUED_RESPONSES;
             let is_exempt = Exemption::WatchCompactedBySnapshot.covers(lacks_events)
                 || Exemption::ShortWatchQueue.covers(is_full);
             return if is_exempt { watcher.next } else { queued };
