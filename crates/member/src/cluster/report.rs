@@ -20,7 +20,8 @@ const NOSPACE_ADVICE: &str = "raise --quota-backend-bytes, or make space on a fu
                               ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl alarm disarm";
 const CORRUPT_ADVICE: &str = "compare the members (ETCDCTL_ENDPOINTS=MEMBER_URLS etcdctl endpoint hashkv --rev \
                               REVISION), remove the one that differs, run ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl alarm \
-                              disarm, then add that member again with an empty data directory";
+                              disarm, then add that member again with an empty data directory, and an empty --wal-dir \
+                              if that is set";
 
 /// Runs `work` without logging.
 pub(crate) fn without_logging<T>(work: impl FnOnce() -> T) -> T {
