@@ -67,7 +67,7 @@ spec:
                 matchLabels: {app: etched}
       containers:
         - name: etched
-          image: example.com/etched:0.1.3
+          image: example.com/etched:0.1.4
           command:
             - etched
             - --name=$(POD_NAME)

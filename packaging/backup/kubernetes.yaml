@@ -20,7 +20,7 @@ spec:
       securityContext: {runAsUser: 65532, runAsGroup: 65532, runAsNonRoot: true}
       containers:
         - name: backup
-          image: example.com/etched:0.1.3
+          image: example.com/etched:0.1.4
           command:
             - etchedutl
             - backup
@@ -54,7 +54,7 @@ spec:
           securityContext: {runAsUser: 65532, runAsGroup: 65532, runAsNonRoot: true}
           containers:
             - name: verify
-              image: example.com/etched:0.1.3
+              image: example.com/etched:0.1.4
               command:
                 - etchedutl
                 - backup
