@@ -51,7 +51,7 @@ impl<D: Disk> RaftThread<D> {
             // The calls choose their timeout error from this run's status, which will never show another leader.
             self.end_wait_for_leader();
         }
-        let mut events = self.member.raft.unanswered.lock();
+        let mut events = Vec::new();
         for (id, data) in self.next_batch.drain(..).chain(self.waiting.drain(..)) {
             if let waiter @ Some(_) = self.waiters.take(id) {
                 events.push(Event::Propose { id, data, waiter });
@@ -59,6 +59,7 @@ impl<D: Disk> RaftThread<D> {
         }
         let in_flight = self.waiters.take_all().into_iter();
         events.extend(in_flight.map(|(id, waiter)| Event::Await { id, waiter }));
+        self.member.raft.leave_waiters(events);
     }
 
     /// Returns whether an entry of a later term is about to be applied, which reveals lost proposals.

@@ -45,8 +45,9 @@ pub struct RaftHandle {
     pub(crate) leader_changed: Notify,
     /// Notified when an entry that raises the NOSPACE alarm is applied, or when a deferred alarm is no longer needed.
     pub(crate) alarm_raised: Notify,
-    /// The events for the next run, one for each client that was waiting when this run received a snapshot.
-    pub(crate) unanswered: Mutex<Vec<Event>>,
+    /// The events for the next run, one for each client that was waiting when this run received a snapshot. `None`
+    /// if there will be no next run.
+    unanswered: Mutex<Option<Vec<Event>>>,
     /// Entries up to this index are replayed at startup. Their changes are not logged again.
     pub(crate) replayed: u64,
     /// The member's memory budgets, including the budget for entries in flight.
@@ -73,21 +74,29 @@ impl RaftHandle {
             became_leader: Notify::new(),
             leader_changed: Notify::new(),
             alarm_raised: Notify::new(),
-            unanswered: Mutex::default(),
+            unanswered: Mutex::new(Some(Vec::new())),
             replayed,
             budgets,
+        }
+    }
+
+    /// Keeps the events of waiting clients for the next run. If there will be none, those clients fail at once.
+    pub(crate) fn leave_waiters(&self, events: Vec<Event>) {
+        if let Some(unanswered) = &mut *self.unanswered.lock() {
+            unanswered.extend(events);
         }
     }
 
     /// Takes over the clients that `previous` has left waiting when it received a snapshot. Each gets its response if
     /// its entry follows the snapshot, and times out otherwise. Call this before the raft thread starts.
     pub fn adopt_waiters(&self, previous: &Self) {
-        self.inbox.append(&mut previous.unanswered.lock());
+        self.inbox.append(&mut previous.unanswered.lock().take().unwrap_or_default());
     }
 
-    /// Fails the clients that were left waiting for the next run, because there is none.
+    /// Fails the clients that were left waiting for the next run, because there is none. This includes those of a
+    /// snapshot that arrives later, while the connections drain.
     pub fn drop_waiters(&self) {
-        self.unanswered.lock().clear();
+        *self.unanswered.lock() = None;
     }
 
     /// The current leader, if this member knows one.

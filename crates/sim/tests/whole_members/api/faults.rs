@@ -192,7 +192,8 @@ async fn stop(machine: &Machine, until: Instant) {
         let is_exempt = machine.frozen_until.get() > began;
         assert!(
             !lingers || is_exempt,
-            "shutdown ends lease renewals long before the process exits"
+            "shutdown ends lease renewals long before the process exits: {:?}",
+            machine.api().map(|api| (api.member.lifecycle.phase(), api.resources_in_use()))
         );
         sleep(Duration::from_millis(100)).await;
     }

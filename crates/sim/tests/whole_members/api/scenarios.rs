@@ -62,6 +62,7 @@ const SCENARIOS: &[Scenario] = &[
         lock_repeated_after_restart,
     ),
     ("sessions-during-hang", "logins redirected from a hung disk", 1, sessions_during_hang),
+    ("snapshot-during-stop", "snapshots during a stop", 3, snapshot_during_stop),
 ];
 
 pub(super) fn all() -> Vec<Goal> {
@@ -330,6 +331,19 @@ fn sessions_during_hang(script: &mut Script) {
     script.clients(0, 1, Workload::Pulse);
     script.fault(10, Fault::HangApply, 22);
     script.clients(21, 24, Workload::Lease);
+}
+
+/// A partition ends while the member is stopping, and a snapshot arrives while writes and renewals are waiting.
+fn snapshot_during_stop(script: &mut Script) {
+    script.force_snapshots();
+    script.plan.settings.auth = Auth::Off;
+    script.plan.settings.set_gate(Gate::RedirectClients, false);
+    script.client_settings(Style::Plain, 1);
+    script.clients(0, 1, Workload::Pulse);
+    script.clients(0, 8, Workload::Lease);
+    script.fault(3, Fault::Isolate, 9);
+    script.clients(10, 8, Workload::Keys);
+    script.fault(11, Fault::Stop, 2);
 }
 
 /// A plan that is being written. Times are in seconds.

@@ -406,6 +406,7 @@ impl Server {
         };
         tokio::join!(until_stopped, stopping);
         let _ = timeout(member.config.request_timeout(), frontend.draining.closed()).await;
+        self.world.count("snapshots during a stop", member.lifecycle.is_restarting().into());
     }
 
     /// After a snapshot, a member that has served clients must accept them as soon as it knows a leader. Never returns.
