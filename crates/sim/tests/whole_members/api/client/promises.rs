@@ -177,7 +177,8 @@ impl Client {
             self.half_closes && (machine.opened_at.get() >= Some(began) || has_waited);
         assert!(
             is_discarded
-                || !(rpc.survives_snapshot && self.is_ended_by_snapshot(rpc, instance, status)),
+                || !(rpc.survives_snapshot
+                    && self.is_ended_by_snapshot(rpc, instance, began, status)),
             "a snapshot ends a call: {name}: {status}"
         );
         if is(status, Error::NoLeader) {
@@ -206,6 +207,7 @@ impl Client {
         &self,
         rpc: &Rpc,
         instance: ServerInstance,
+        began: Instant,
         status: &Status,
     ) -> bool {
         let world = &self.world;
@@ -225,8 +227,10 @@ impl Client {
                 Fault::ResetConnections | Fault::StallConnections | Fault::Freeze
             )
         };
-        // A watch ends if authentication was enabled, or if its user has another password.
-        let may_need_login = world.enables_auth_since(instance, received_at) || self.user == GUEST;
+        // A watch ends if authentication was enabled, or if its user has another password. A client that has paused
+        // can read that error long after it was sent.
+        let may_need_login =
+            world.enables_auth_since(instance, began.min(received_at)) || self.user == GUEST;
         is_interrupted
             && is_same_process
             && !world.liveness.since(received_at).iter().any(closes_connections)

@@ -207,7 +207,7 @@ impl Candidate {
         // A call puts its key again if another call has modified the key.
         let is_ended = was_waiting
             && !self.has_lost_call
-            && self.client.is_ended_by_snapshot(&rpc::LOCK, *instance, status);
+            && self.client.is_ended_by_snapshot(&rpc::LOCK, *instance, began, status);
         assert!(!is_ended, "a snapshot ends a waiting call: {status}");
     }
 
