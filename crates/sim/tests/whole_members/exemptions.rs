@@ -49,7 +49,7 @@ pub(crate) enum Exemption {
     StaleRights,
     /// Enabling authentication ends a stream or a waiting call.
     StreamEndedByEnablingAuth,
-    /// A promotion times out because the leader has forgotten the token that a follower forwards.
+    /// A promotion times out because the leader does not accept the credentials that a follower forwards.
     PromotionWithLostToken,
     /// A write on a half-closed connection does not wait until its member knows the token.
     HalfClosedWriteCanceled,

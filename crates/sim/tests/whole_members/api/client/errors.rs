@@ -224,10 +224,15 @@ impl Evidence<'_> {
             && (self.is(Error::Compacted) || Exemption::AbortedRangeStream.covers(is_aborted))
     }
 
+    /// Whether the member may have enabled authentication during the attempt.
+    fn is_auth_enabled_now(&self) -> bool {
+        self.history.model.current().users.is_enabled && !self.states()[0].users.is_enabled
+    }
+
     fn follows_from_users(&self) -> bool {
         let first = &self.states()[0].users;
         let last = &self.history.model.current().users;
-        let is_enabled_now = last.is_enabled && !first.is_enabled;
+        let is_enabled_now = self.is_auth_enabled_now();
         if self.is(Error::UserEmpty) {
             // A member ignores tokens until it has enabled authentication.
             is_enabled_now || last.is_enabled && self.attempt.token.is_none()
@@ -405,11 +410,15 @@ impl Evidence<'_> {
             return attempt.rpc.changes_members()
                 && faults.iter().any(|disturbance| disturbance.fault != Fault::KillProxy);
         }
-        // A leader that has restarted has forgotten the token that a follower forwards.
+        // A leader that has restarted has forgotten the token that a follower forwards. A leader that has just enabled
+        // authentication gets none.
         let leader = client.world.machines.iter().position(Machine::is_leader);
         let is_token_lost = leader
             .is_some_and(|leader_index| leader_index != attempt.instance.machine)
-            && attempt.token.is_some_and(|token| self.is_lost(token, leader));
+            && match attempt.token {
+                Some(token) => self.is_lost(token, leader),
+                None => self.is_auth_enabled_now(),
+            };
         let is_promotion = attempt.is(&rpc::PROMOTE_MEMBER) && self.is(Error::Timeout);
         let is_disturbed = is_outage && !client.is_undisturbed_since(attempt.began);
         Exemption::PromotionWithLostToken.covers(is_promotion && is_token_lost)
