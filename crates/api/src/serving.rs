@@ -136,12 +136,20 @@ async fn transfer_leadership(member: &MemberState, pause: &impl AsyncFn(Duration
     }
     let Some(successor) = longest_connected(&member.cluster, &member.peers) else { return };
     let deadline = clock::now() + member.config.request_timeout();
+    let mut resigned_term = member.raft.log_position().term;
     member.raft.send(Event::Resign(successor));
     while !member.raft.is_following() {
         // When all members stop together, no peer is left to take over.
-        if clock::now() >= deadline || longest_connected(&member.cluster, &member.peers).is_none() {
+        let successor = longest_connected(&member.cluster, &member.peers);
+        let Some(successor) = successor.filter(|_| clock::now() < deadline) else {
             tracing::warn!("leadership transfer failed");
             return;
+        };
+        // After a partition, this member can win the next election if it has the longest log.
+        let term = member.raft.log_position().term;
+        if term > resigned_term && member.raft.is_leader() {
+            resigned_term = term;
+            member.raft.send(Event::Resign(successor));
         }
         pause(member.config.heartbeat_interval / 10).await;
     }

@@ -63,6 +63,7 @@ const SCENARIOS: &[Scenario] = &[
     ),
     ("sessions-during-hang", "logins redirected from a hung disk", 1, sessions_during_hang),
     ("snapshot-during-stop", "snapshots during a stop", 3, snapshot_during_stop),
+    ("elected-during-stop", "repeated transfers during a stop", 8, elected_during_stop),
 ];
 
 pub(super) fn all() -> Vec<Goal> {
@@ -344,6 +345,17 @@ fn snapshot_during_stop(script: &mut Script) {
     script.fault(3, Fault::Isolate, 9);
     script.clients(10, 8, Workload::Keys);
     script.fault(11, Fault::Stop, 2);
+}
+
+/// An isolated leader is stopped. After the partition, it wins the next election, because the third member is down.
+fn elected_during_stop(script: &mut Script) {
+    script.plan.settings.auth = Auth::Off;
+    script.client_settings(Style::Plain, 1);
+    script.lead(VICTIM);
+    script.clients(0, 4, Workload::Keys);
+    script.add(3, Kind::FaultAt(Fault::Stop, 2, Duration::from_secs(12)));
+    script.fault(5, Fault::Isolate, 3);
+    script.fault(6, Fault::Stop, 9);
 }
 
 /// A plan that is being written. Times are in seconds.

@@ -404,7 +404,11 @@ impl Server {
                 () = self.check_waits_for_others() => {}
             }
         };
+        let led_term = member.raft.is_leader().then(|| member.raft.log_position().term);
         tokio::join!(until_stopped, stopping);
+        let has_resigned_twice = member.raft.is_following()
+            && led_term.is_some_and(|term| member.raft.log_position().term >= term + 2);
+        self.world.count("repeated transfers during a stop", has_resigned_twice.into());
         let _ = timeout(member.config.request_timeout(), frontend.draining.closed()).await;
         self.world.count("snapshots during a stop", member.lifecycle.is_restarting().into());
     }
