@@ -62,6 +62,9 @@ const TLS_FAILURES_MAX: u32 = 4;
 /// Timeout for storing the last piece after a signal. The same timeout applies separately to storing the final note and
 /// to storing the auth state.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an idle thread for file I/O stays. Tokio uses these threads in turn, so with its default of ten seconds,
+/// one piece a second keeps every thread of a past burst alive. Each holds about 5 MiB in the allocator.
+const THREAD_KEEP_ALIVE: Duration = Duration::from_millis(100);
 
 /// The source and destination of a backup.
 #[derive(Debug, Clone)]
@@ -129,7 +132,10 @@ pub fn run(settings: &Settings, log: &mut dyn FnMut(&str)) -> Result<(), RunErro
 /// # Errors
 /// The runtime cannot be started.
 pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .thread_keep_alive(THREAD_KEEP_ALIVE)
+        .build()?;
     Ok(runtime.block_on(future))
 }
 
