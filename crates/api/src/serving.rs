@@ -136,7 +136,8 @@ async fn transfer_leadership(member: &MemberState, pause: &impl AsyncFn(Duration
     }
     let Some(successor) = longest_connected(&member.cluster, &member.peers) else { return };
     let deadline = clock::now() + member.config.request_timeout();
-    let mut resigned_term = member.raft.log_position().term;
+    let resigned_term = member.raft.log_position().term;
+    let mut has_repeated = false;
     member.raft.send(Event::Resign(successor));
     while !member.raft.is_following() {
         // When all members stop together, no peer is left to take over.
@@ -145,10 +146,11 @@ async fn transfer_leadership(member: &MemberState, pause: &impl AsyncFn(Duration
             tracing::warn!("leadership transfer failed");
             return;
         };
-        // After a partition, this member can win the next election if it has the longest log.
+        // After a partition, this member can win the next election if it has the longest log. It tries only
+        // once more, because two stopping members could otherwise pass leadership back and forth.
         let term = member.raft.log_position().term;
-        if term > resigned_term && member.raft.is_leader() {
-            resigned_term = term;
+        if term > resigned_term && member.raft.is_leader() && !has_repeated {
+            has_repeated = true;
             member.raft.send(Event::Resign(successor));
         }
         pause(member.config.heartbeat_interval / 10).await;

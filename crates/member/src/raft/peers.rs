@@ -115,6 +115,10 @@ impl<D: Disk> RaftThread<D> {
 
     /// Transfers leadership because the local member is leaving.
     pub(super) fn resign(&mut self, preferred: MemberId) {
+        // A follower would forward the request, and so depose the new leader.
+        if !self.node.is_leader() {
+            return;
+        }
         let is_connected = |id: MemberId| self.member.peers.active_since(id.get()).is_some();
         let to = self.node.successor(preferred, is_connected);
         self.node.transfer_leader(to);
