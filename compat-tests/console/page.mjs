@@ -85,7 +85,7 @@ export async function show(page, hash) {
 export const row = (page, name) => page.getByRole("treeitem").filter({ has: page.getByText(name, { exact: true }) });
 export const value = (page) => page.locator("pre.value");
 
-/** Takes a screenshot for the manual if PICTURES was fixture, after running `prepare`. */
+/** Takes a screenshot for the manual after running `prepare`, if a directory for pictures was given. */
 export async function picture(page, name, prepare = async () => {}) {
   if (!pictures) return;
   await prepare();
