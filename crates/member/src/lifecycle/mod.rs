@@ -3,7 +3,7 @@
 mod phase;
 
 use std::sync::OnceLock;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use tokio::sync::watch::{Receiver, Sender};
@@ -38,8 +38,8 @@ pub enum Cause {
 /// One run of a member, from the opening of its files to its stop.
 pub struct Lifecycle {
     pub(crate) started: Instant,
-    /// The start time, since the Unix epoch.
-    unix_start: Duration,
+    /// The start time since the Unix epoch, if time is simulated.
+    simulated_start: Option<Duration>,
     phase: Sender<Phase>,
     failure: OnceLock<Failure>,
     /// The time until which the last message from a leader counts as evidence that this member will be published soon.
@@ -51,10 +51,10 @@ pub struct Lifecycle {
 }
 
 impl Lifecycle {
-    pub(crate) fn begin(unix_start: Duration) -> Self {
+    pub(crate) fn begin(simulated_start: Option<Duration>) -> Self {
         Self {
             started: clock::now(),
-            unix_start,
+            simulated_start,
             phase: Sender::new(Phase::Starting.next(Transition::Opened)),
             failure: OnceLock::new(),
             joining_until: Mutex::default(),
@@ -68,9 +68,12 @@ impl Lifecycle {
         clock::since(self.started)
     }
 
-    /// The time since 1970, by the member's clock.
+    /// The time since the Unix epoch. Member IDs are derived from it, so all members of a cluster should agree on it.
     pub(crate) fn unix_time(&self) -> Duration {
-        self.unix_start + self.now()
+        match self.simulated_start {
+            Some(start) => start + self.now(),
+            None => SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
+        }
     }
 
     pub fn job_ticker(&self) -> clock::JobTicker {

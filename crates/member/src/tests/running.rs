@@ -62,7 +62,7 @@ pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Sen
         let environment = Environment {
             audit: Some(Audit::start("m1", Vec::new(), Box::new(audit.reopen().unwrap())).unwrap()),
             join_secret: Some(JoinSecret::new(SECRET)),
-            unix_time: Duration::from_secs(1),
+            simulated_start: Some(Duration::from_secs(1)),
             ..Environment::new(PeerClient::new(others.clone()), 1)
         };
         let mut parts = crate::testing::open_member(

@@ -211,7 +211,7 @@ impl Host {
                 outbox: outbox.clone(),
             })),
             flow: world.flow,
-            unix_time: world.now() + Duration::from_hours(self.incarnations),
+            simulated_start: Some(world.now() + Duration::from_hours(self.incarnations)),
             seed: Some(world.seed),
             ..Environment::new(PeerClient::new(Link { id: self.id, outbox: outbox.clone() }), 1)
         };

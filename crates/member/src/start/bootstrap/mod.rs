@@ -7,7 +7,7 @@ mod trim_log;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use etched_apply::applier::{self, Applier};
 use etched_apply::state::ReplicatedState;
@@ -80,8 +80,8 @@ pub struct Environment {
     pub links: NetworkSetup,
     /// Number of network threads, including the one for peer traffic.
     pub network_threads: usize,
-    /// The start time, measured from the Unix epoch.
-    pub unix_time: Duration,
+    /// The start time since the Unix epoch, if time is simulated. Otherwise the member reads the system's clock.
+    pub simulated_start: Option<Duration>,
     /// Set by the simulation. Election timeouts are then derived from this seed, and request and read ids from the
     /// time.
     pub seed: Option<u64>,
@@ -96,14 +96,13 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// Creates an environment that starts at the current time and has no peer network.
+    /// Creates an environment that uses the system's clock and has no peer network.
     pub fn new(peer_client: PeerClient, network_threads: usize) -> Self {
-        let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Self {
             peer_client,
             links: NetworkSetup::Other(Box::new(NoNetwork)),
             network_threads,
-            unix_time,
+            simulated_start: None,
             seed: None,
             flow: FlowLimits::default(),
             budgets: Budgets::default(),
@@ -131,7 +130,7 @@ pub fn boot<D: Disk>(
         peer_client,
         links,
         network_threads,
-        unix_time,
+        simulated_start,
         flow,
         budgets,
         seed,
@@ -213,7 +212,7 @@ pub fn boot<D: Disk>(
     let file_sizes = FileSizes::new(storage.sizes()?);
     let cluster_id = log.cluster_id;
     let boot = match seed {
-        Some(_) => unix_time.as_nanos() as u64,
+        Some(_) => simulated_start.unwrap_or_default().as_nanos() as u64,
         None => getrandom::u64().expect("the OS random source is available"),
     };
     let ids = IdGenerator::new(member_id, boot);
@@ -254,7 +253,7 @@ pub fn boot<D: Disk>(
                     budgets,
                 )),
                 peers: Arc::new(PeerHandles::new(peer_client, network, PEER_HASHES_MAX, budgets)),
-                lifecycle: Arc::new(Lifecycle::begin(unix_time)),
+                lifecycle: Arc::new(Lifecycle::begin(simulated_start)),
                 repair: Arc::new(RepairState::new(saved, files.past_repairs(), join_secret)),
                 metrics: Arc::new(Metrics::new(member_id)),
                 audit,
@@ -582,6 +581,8 @@ fn open_wal<D: Disk>(
 
 #[cfg(test)]
 mod tests {
+    use std::time::UNIX_EPOCH;
+
     use bytes::Bytes;
     use etched_apply::raft_request::RequestKind;
     use etched_proto::etcdserverpb as pb;
@@ -596,13 +597,22 @@ mod tests {
         assert!(parts.state.store.file_sizes.for_quota() > 0);
     }
 
+    #[test]
+    fn unix_time_does_not_lag_by_the_duration_of_the_start() {
+        let parts = start_as(&SimDisk::new(), config()).expect("the member starts");
+        let system_time = || UNIX_EPOCH.elapsed().expect("the clock is set");
+        let before = system_time();
+        let member_time = parts.state.lifecycle.unix_time();
+        assert!((before..=system_time()).contains(&member_time), "{member_time:?}, {before:?}");
+    }
+
     /// This models two members whose ids share 16 bits, or one member whose clock was set back.
     #[test]
     fn simultaneous_starts_generate_distant_request_and_lease_ids() {
         let [first, second] = [SimDisk::new(), SimDisk::new()].map(|disk| {
             let open = |path: &Path, options| disk.open_store(path, options);
             let environment = Environment {
-                unix_time: Duration::from_secs(1),
+                simulated_start: Some(Duration::from_secs(1)),
                 ..Environment::new(PeerClient::default(), 1)
             };
             let initial_cluster = InitialCluster::for_restart(&config());

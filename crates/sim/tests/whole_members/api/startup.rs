@@ -100,7 +100,7 @@ impl Process {
         let streams = Streams::default();
         let environment = bootstrap::Environment {
             links: NetworkSetup::Other(Box::new(streams.clone())),
-            unix_time,
+            simulated_start: Some(unix_time),
             seed: Some(self.seed),
             budgets: self.budgets,
             watches,
