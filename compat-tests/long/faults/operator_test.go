@@ -69,7 +69,12 @@ func (o *operator) pollStatus() {
 			if o.advised != nil || !o.isDetectedBy(report, o.faultyNames) {
 				continue
 			}
-			o.advised, o.detectedAfter = o.matchingFindings(report), report.endTime.Sub(o.startTime)
+			findings := o.matchingFindings(report)
+			// While a starting member refuses connections, the advice is to read its log. The wait must be advised later.
+			if o.cure == byWaiting && !slices.ContainsFunc(findings, finding.advisesWait) {
+				continue
+			}
+			o.advised, o.detectedAfter = findings, report.endTime.Sub(o.startTime)
 			close(o.detected)
 			// These commands change nothing. Later they would prolong the fault, or have nothing to wait for.
 			if o.cure == byWaiting || o.cure == byOperator {

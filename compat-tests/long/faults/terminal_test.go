@@ -23,6 +23,8 @@ import (
 
 type finding struct{ ID, Member, Peer, Advice, Command string }
 
+func (f finding) advisesWait() bool { return strings.HasSuffix(f.Command, "etchedutl status --wait") }
+
 type memberState struct{ Name, State string }
 
 type statusReport struct {
