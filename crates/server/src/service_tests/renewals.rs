@@ -1,4 +1,4 @@
-//! Tests of lease renewals that are queued behind a slow renewal.
+//! Tests of lease renewals that are queued behind a slow renewal, or that meet a shutdown.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use prost::Message as _;
 use tokio::task::yield_now;
 
 use crate::work_tests::client::{Call, Client};
-use crate::work_tests::member::{Member, with_member};
+use crate::work_tests::member::{Member, settle, with_member};
 
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
@@ -85,5 +85,34 @@ fn keepalive_stream_accepts_many_requests_behind_a_slow_one() {
         revoke(member, EXPIRED);
         expect_responses(&mut stream, 1, EXPIRED, 0).await;
         expect_responses(&mut stream, REQUESTS + 1, LIVE, DAY).await;
+    });
+}
+
+/// Fails if `future` needs the paused clock to advance.
+async fn without_delay<T>(future: impl Future<Output = T>) -> T {
+    tokio::select! {
+        biased;
+        result = future => result,
+        () = settle() => panic!("the server waits for a timer"),
+    }
+}
+
+/// If other calls fail before the stream does, the circuit breaker of Node's `etcd3` can block a client for good.
+#[test]
+fn shutdown_ends_an_established_keepalive_stream_at_once_but_serves_a_new_one() {
+    with_member(async |member, client| {
+        member.load(RequestKind::LeaseGrant, [pb::LeaseGrantRequest { id: LIVE, ttl: DAY }]);
+        let mut established = client.open(KEEP_ALIVE).await;
+        established.send(&pb::LeaseKeepAliveRequest { id: LIVE });
+        expect_responses(&mut established, 1, LIVE, DAY).await;
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(1)).await;
+        let mut new = client.open(KEEP_ALIVE).await;
+        settle().await;
+
+        member.stop.send_replace(true);
+        assert_eq!(without_delay(established.next_message()).await, None);
+        new.send(&pb::LeaseKeepAliveRequest { id: LIVE });
+        without_delay(expect_responses(&mut new, 1, LIVE, DAY)).await;
     });
 }

@@ -44,6 +44,8 @@ pub(crate) struct Member {
     frontend: Arc<Frontend>,
     raft_thread: RaftThread<CountedDisk>,
     flusher: Flusher,
+    /// Set to true to make the connections drain.
+    pub(crate) stop: watch::Sender<bool>,
 }
 
 fn config() -> Config {
@@ -84,6 +86,7 @@ impl Member {
             frontend,
             raft_thread,
             flusher: flusher.expect("it is taken only once"),
+            stop: watch::Sender::new(false),
         }
     }
 
@@ -139,13 +142,10 @@ impl Member {
         let (server_socket, client_socket) =
             tokio::net::UnixStream::pair().expect("a socket pair is created");
         let frontend = Arc::clone(&self.frontend);
-        let (stop, stopped) = watch::channel(false);
+        let stopped = self.stop.subscribe();
         let server_socket =
             AcceptedStream::Unix(server_socket.into_std().expect("the socket is usable"));
-        tokio::task::spawn_local(async move {
-            listen::serve(frontend, endpoint(), server_socket, stopped).await;
-            drop(stop);
-        });
+        tokio::task::spawn_local(listen::serve(frontend, endpoint(), server_socket, stopped));
         let (requests, connection) =
             h2::client::handshake(client_socket).await.expect("the HTTP/2 handshake succeeds");
         tokio::task::spawn_local(connection);
@@ -197,7 +197,7 @@ pub(crate) fn with_member<T>(work: impl AsyncFnOnce(&mut Member, &mut Client) ->
     for socket in [&server_socket, &client_socket] {
         socket.set_nonblocking(true).expect("the socket is usable");
     }
-    let (_stop, stopped) = watch::channel(false);
+    let stopped = member.stop.subscribe();
     let frontend = Arc::clone(&member.frontend);
     local.spawn_local(listen::serve(
         frontend,

@@ -28,7 +28,7 @@ use etched_proto::etcdserverpb as pb;
 use http::{Request, Response};
 use tokio::task::coop::unconstrained;
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use crate::state::Frontend;
@@ -41,8 +41,8 @@ use etched_net::origin::CallContext;
 
 /// Maximum number of renewals in one batch. A full batch occupies the thread for less than a millisecond.
 const BATCH_MAX: usize = 2048;
-/// During shutdown, a stream keeps accepting renewals for at least this long. Many clients open a stream for each
-/// renewal.
+/// Shutdown does not end a stream that is younger than this, because many clients open a stream for each renewal. An
+/// older stream gets no extra time, so that its client learns of the stop when its other calls begin to fail.
 const STOP_GRACE: Duration = Duration::from_millis(300);
 
 /// What is known about the client of a stream.
@@ -91,9 +91,10 @@ async fn run(
     let mut renewed = Vec::new();
     let mut end = None;
     let mut must_catch_up = api.member.authorizer.may_have_auth();
+    let grace_end = Instant::now() + STOP_GRACE;
     let mut stop = pin!(async {
         stopped(Rc::clone(connection)).await;
-        sleep(STOP_GRACE).await;
+        sleep_until(grace_end).await;
         // Keep renewing while Lock calls delay shutdown, even if they are on this same connection.
         frontend.locking.closed().await;
         // Keep renewing until all other connections have drained. A slow client can prolong shutdown, and a client
