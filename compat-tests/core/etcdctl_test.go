@@ -53,7 +53,7 @@ func TestGetWithEveryFlag(t *testing.T) {
 			"apple", "apple date", "missing", "a --prefix", "cherry --from-key", "a --from-key --limit 2",
 			"a --from-key --limit 2 --order DESCEND", "a --from-key --order ASCEND",
 			"a --from-key --sort-by CREATE", "a --from-key --sort-by KEY --order DESCEND", "a --from-key --sort-by MODIFY",
-			"a --from-key --sort-by VALUE", "a --from-key --sort-by VERSION --order DESCEND", "a --from-key --sort-by MODIFY --limit 3",
+			"a --from-key --sort-by VALUE", "a --from-key --sort-by VERSION --order DESCEND", "a --from-key --sort-by MODIFY --order ASCEND --limit 3",
 			"a z --rev 4", "a z --rev 2 -w json", "a z --keys-only", "a z --count-only", "a z --count-only -w fields", "a z --print-value-only",
 			"a z --consistency s", "a z --consistency l", "a z --min-create-rev 4", "a z --max-create-rev 4 --keys-only",
 			"a z --min-mod-rev 5 -w json", "a z --max-mod-rev 5", "apple --hex", "a z --stream", "a z --stream -w json", "a z --stream --limit 2",

@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
 
 	. "etched.local/compat-tests/support/harness"
 )
@@ -64,24 +65,35 @@ func TestRangeSortsByEveryTargetInEveryOrderWithEveryLimit(t *testing.T) {
 // only for the comparison by a sorted name.
 func ordered(c *Case, suffix string, request *pb.RangeRequest) {
 	c.Helper()
-	answer := Call(c, c.KV.Range, request)
-	c.RecordUnder(fmt.Sprintf("%v %v limit %d%s", request.SortTarget, request.SortOrder, request.Limit, suffix), answer)
+	name := fmt.Sprintf("%v %v limit %d%s", request.SortTarget, request.SortOrder, request.Limit, suffix)
+	if c.Server.Real() && request.SortOrder == pb.RangeRequest_NONE && request.Limit > 0 {
+		// Without an order, etcd sorts only the first keys. The right answer is its answer for the ascending order.
+		request = proto.CloneOf(request)
+		request.SortOrder = pb.RangeRequest_ASCEND
+	}
+	c.RecordUnder(name, Call(c, c.KV.Range, request))
 }
 
-func TestRangeSortedWithoutAnOrderFetchesLimitPlusOneByKeyThenSorts(t *testing.T) {
+func TestRangeWithASortTargetAndNoOrderSortsBeforeItLimits(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		for _, key := range []string{"d", "c", "b", "a"} {
 			c.Put(key, "1")
 		}
 		request := AllKeys()
-		request.SortTarget, request.Limit = pb.RangeRequest_MOD, 2
-		if got := Keys(Ask(c, "no order", c.KV.Range, request)); got != "c b" {
-			c.Errorf("no order: %s", got)
+		request.SortTarget, request.Limit = pb.RangeRequest_CREATE, 2
+		want := "d c"
+		if c.Server.Real() {
+			want = "c b"
+		}
+		require.Equal(c, want, Keys(Call(c, c.KV.Range, request)))
+		for _, operations := range [][]*pb.RequestOp{{OpGetWith(request)}, {OpGetWith(request), OpPut("e", "1")}} {
+			require.Equal(c, want, Keys(Call(c, c.KV.Txn, TxnOf(operations...)).Responses[0].GetResponseRange()))
+		}
+		if !c.Server.Real() {
+			require.Equal(c, want, Keys(chunks(c, request)[0]))
 		}
 		request.SortOrder = pb.RangeRequest_ASCEND
-		if got := Keys(Ask(c, "ascending", c.KV.Range, request)); got != "d c" {
-			c.Errorf("ascending: %s", got)
-		}
+		require.Equal(c, "d c", Keys(Ask(c, "ascending", c.KV.Range, request)))
 	})
 }
 

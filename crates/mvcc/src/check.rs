@@ -13,7 +13,7 @@ use etched_proto::etcdserverpb::{
 
 use crate::error::Error;
 use crate::intervals::Intervals;
-use crate::range::{has_revision_filters, is_default_order};
+use crate::range::{has_revision_filters, is_key_order};
 use crate::txn::needs_previous_record;
 
 /// Checks a Range request.
@@ -33,7 +33,8 @@ pub fn range(request: &RangeRequest) -> Result<(), Error> {
 /// The errors of [`range`], plus [`Error::StreamSorted`] and [`Error::StreamFiltered`].
 pub fn range_stream(request: &RangeRequest) -> Result<(), Error> {
     range(request)?;
-    if !is_default_order(request) {
+    // As in etcd, any sort target is accepted without an order.
+    if request.sort_order != SortOrder::None as i32 && !is_key_order(request) {
         return Err(Error::StreamSorted);
     }
     if has_revision_filters(request) { Err(Error::StreamFiltered) } else { Ok(()) }

@@ -4,8 +4,7 @@
 //! request ──select──> changes in the index (filtered, sorted, limited) ──fetch──> records ──> response
 //! ```
 //! Selecting keys needs only the index, even when filtering or sorting by revision or version. Only a sort by value
-//! reads the records first. The order of the keys, and the stage at which the limit is applied, are the same as in
-//! etcd; see [`fetch_limit`].
+//! reads the records first. The limit applies after sorting.
 
 use std::ops::ControlFlow;
 
@@ -37,14 +36,6 @@ pub(crate) struct Selection {
     bytes: usize,
     /// Number of keys in the range, without limit and filters.
     count: usize,
-}
-
-/// Whether etcd treats the request as unsorted. This includes any sort target without a sort order.
-pub(crate) fn is_default_order(request: &RangeRequest) -> bool {
-    let order = request.sort_order;
-    let target = request.sort_target;
-    order == SortOrder::None as i32
-        || (target == SortTarget::Key as i32 && order == SortOrder::Ascend as i32)
 }
 
 pub(crate) fn has_revision_filters(request: &RangeRequest) -> bool {
@@ -81,11 +72,11 @@ pub(crate) fn is_small(tree: &Tree, request: &RangeRequest, revision: i64, curre
 
 /// Returns the number of keys to visit: one more than the limit, or `None` for all keys.
 ///
-/// Sorting and filtering need all keys. As in etcd, a sort target without a sort order does not count as sorting here.
-/// Such a request selects the first keys in key order, and sorts only those.
+/// Sorting and filtering need all keys. That includes a sort target without an order, for which etcd sorts only the
+/// first keys.
 fn fetch_limit(request: &RangeRequest) -> Option<usize> {
     let limit = usize::try_from(request.limit).ok().filter(|&limit| limit > 0)?;
-    let all = !is_default_order(request) || has_revision_filters(request);
+    let all = !is_key_order(request) || has_revision_filters(request);
     (!all).then(|| limit.saturating_add(1))
 }
 

@@ -394,14 +394,6 @@ fn range_in(now: &State, states: &[State], request: &RangeRequest) -> RangeRespo
     if request.count_only {
         return RangeResponse { count, ..RangeResponse::default() };
     }
-    let filtered = request.min_mod_revision != 0
-        || request.max_mod_revision != 0
-        || request.min_create_revision != 0
-        || request.max_create_revision != 0;
-    let by_key = request.sort_order == 0 || (request.sort_order == 1 && request.sort_target == 0);
-    if by_key && !filtered && request.limit > 0 {
-        kvs.truncate((request.limit as usize).saturating_add(1));
-    }
     let above = |bound: i64, revision: i64| bound != 0 && revision > bound;
     let below = |bound: i64, revision: i64| bound != 0 && revision < bound;
     kvs.retain(|kv| {

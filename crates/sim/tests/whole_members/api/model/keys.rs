@@ -251,13 +251,6 @@ fn change(event: &Event) -> (&Bytes, Option<&KeyValue>) {
 fn select(range: &pb::RangeRequest, mut kvs: Vec<KeyValue>) -> Vec<KeyValue> {
     let modified = [range.min_mod_revision, range.max_mod_revision];
     let created = [range.min_create_revision, range.max_create_revision];
-    // Without an order or a filter, etcd reads only one key more than the limit, even if it then sorts by a target.
-    if range.limit > 0
-        && range.sort_order() == SortOrder::None
-        && [modified, created] == [[0; 2]; 2]
-    {
-        kvs.truncate(range.limit as usize + 1);
-    }
     let is_within =
         |revision: i64, [min, max]: [i64; 2]| min <= revision && (max == 0 || revision <= max);
     kvs.retain(|kv| is_within(kv.mod_revision, modified) && is_within(kv.create_revision, created));
