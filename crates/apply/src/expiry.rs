@@ -14,9 +14,11 @@ use crate::raft_request::{self, Request};
 /// Returns the ids of the leases that `unapplied` revokes and then grants again. `unapplied` holds the entries after
 /// the applied index. The leader must not propose revocations or checkpoints for these ids.
 ///
-/// If apply rejects the client's revocation, the expired lease remains, and the lessor reports it as expired again
-/// later. A grant without a preceding revocation is ignored here. Otherwise a client that keeps retrying a rejected
-/// grant would keep the expired lease alive forever.
+/// Whether the client may revoke the lease is not checked, because any unapplied entry can change that. If apply rejects
+/// the revocation, the expired lease remains, and the lessor reports it as expired again later.
+///
+/// A grant without a preceding revocation is ignored here. Otherwise a client that keeps retrying a rejected grant would
+/// keep the expired lease alive forever.
 pub fn regranted_leases(unapplied: impl Iterator<Item = Bytes>) -> BTreeSet<i64> {
     let mut revoked = BTreeSet::new();
     let mut regranted = BTreeSet::new();

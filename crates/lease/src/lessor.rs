@@ -447,6 +447,11 @@ impl Lessor {
         ids
     }
 
+    /// Returns whether this lessor is primary, and the lease had expired at the last call to [`Self::expired`].
+    pub fn is_expired(&self, id: i64) -> bool {
+        self.primary && self.leases.get(&id).is_some_and(|lease| lease.expiry <= self.expiry_cutoff)
+    }
+
     /// Returns whether expired leases remain that the last call to [`Self::expired`] did not return.
     pub fn has_more_expired(&self) -> bool {
         self.expiring.next_due().is_some_and(|at| at <= self.expiry_cutoff)

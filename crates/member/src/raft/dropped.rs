@@ -19,6 +19,8 @@ pub(super) enum Reason {
         "dropped proposals of another member: too many are pending; their clients will time out"
     )]
     TooManyHeld,
+    #[error("dropped a repeated revocation of an expired lease; its client will time out")]
+    DelaysExpiry,
     #[error("dropped proposals of another member: {0}")]
     Proposal(InvalidMessage),
     #[error("ignored a message of another member: {0}")]

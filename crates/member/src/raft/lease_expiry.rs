@@ -4,6 +4,7 @@
 //! the next leader overwrites them. A leader that is not accepting proposals creates neither kind of entry, because the
 //! entries would be forwarded to the next leader.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -11,7 +12,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use etched_apply::expiry;
 use etched_apply::raft_request::{self, DecodedEntry, Request, RequestKind};
-use etched_auth_store::Action;
 use etched_lease::{EXPIRY_PASS_INTERVAL, FULL_PASS_INTERVAL, Lessor};
 use etched_proto::etcdserverpb as pb;
 use etched_wal::disk::Disk;
@@ -36,11 +36,19 @@ pub(super) struct LeaseExpiry {
     /// The total tombstone bytes of the proposed revocations, and the log index that the database file must reach to
     /// contain all of those revocations.
     unstored: (u64, u64),
+    /// Expired leases that a pass has skipped, because unapplied entries may replace them with new leases. See
+    /// [`RaftThread::delays_expiry`].
+    skipped: BTreeSet<i64>,
 }
 
 impl LeaseExpiry {
     pub(super) const fn new(now: Instant) -> Self {
-        Self { next_pass: now, delay: (Duration::ZERO, now), unstored: (0, 0) }
+        Self {
+            next_pass: now,
+            delay: (Duration::ZERO, now),
+            unstored: (0, 0),
+            skipped: BTreeSet::new(),
+        }
     }
 }
 
@@ -106,6 +114,7 @@ impl<D: Disk> RaftThread<D> {
         let Some(mut lessor) = member.leases.lessor.try_lock_for(LESSOR_LOCK_TIMEOUT) else {
             return true;
         };
+        self.expiry.skipped.retain(|id| lessor.is_expired(*id));
         let mut expired = lessor.expired(member.lifecycle.now(), etched_lease::EXPIRED_PER_PASS);
         if expired.is_empty() {
             return false;
@@ -113,9 +122,9 @@ impl<D: Disk> RaftThread<D> {
         let has_more = lessor.has_more_expired();
         self.retain_revocable(&mut expired, &lessor);
         drop(lessor);
-        let regranted =
-            expiry::regranted_leases(self.unapplied().filter(|data| !self.is_forbidden(data)));
-        for id in expired.into_iter().filter(|id| !regranted.contains(id)) {
+        let regranted = expiry::regranted_leases(self.unapplied());
+        self.expiry.skipped.extend(expired.extract_if(.., |id| regranted.contains(id)));
+        for id in expired {
             member.metrics.lease_expired.inc();
             let revoke = pb::LeaseRevokeRequest { id }.encode_to_vec();
             let id = member.raft.ids.next();
@@ -176,18 +185,22 @@ impl<D: Disk> RaftThread<D> {
         self.node.unapplied().chain(self.next_batch.iter().map(|(_, data)| data.clone()))
     }
 
-    /// Returns whether an entry is a lease revocation that its user is not permitted to make. Expiry must ignore such
-    /// entries, or any user could keep an expired lease alive by proposing them.
-    fn is_forbidden(&self, data: &Bytes) -> bool {
-        if !raft_request::is_lease_revoke(data) || !self.member.auth.is_enabled() {
+    /// Returns whether a client's proposal must be dropped, because it revokes an expired lease that a pass has skipped.
+    ///
+    /// Only apply can tell whether the user may revoke the lease. A user without that right could therefore keep it
+    /// alive, by always having a revocation and a grant in the log.
+    pub(super) fn delays_expiry(&self, data: &Bytes) -> bool {
+        if self.expiry.skipped.is_empty() || !raft_request::is_lease_revoke(data) {
             return false;
         }
-        let Ok(DecodedEntry { caller, request: Some(Request::LeaseRevoke(revoke)), .. }) =
+        let Ok(DecodedEntry { request: Some(Request::LeaseRevoke(revoke)), .. }) =
             raft_request::decode(data.clone())
         else {
             return false;
         };
-        self.member.authorizer.authorize_caller(&caller, Action::WriteLease(revoke.id)).is_err()
+        let lessor = || self.member.leases.lessor.try_lock_for(LESSOR_LOCK_TIMEOUT);
+        self.expiry.skipped.contains(&revoke.id)
+            && lessor().is_some_and(|lessor| lessor.is_expired(revoke.id))
     }
 
     /// Proposes lease checkpoints. Returns whether more checkpoints may be due than fit into one proposal.
@@ -201,8 +214,6 @@ impl<D: Disk> RaftThread<D> {
             return false;
         }
         let has_more = due.len() == etched_lease::CHECKPOINTS_PER_PROPOSAL;
-        // Unlike in `revoke_expired`, forbidden revocations are not filtered out. Skipping a checkpoint can only extend
-        // a lease.
         let regranted = expiry::regranted_leases(self.unapplied());
         for skipped in due.extract_if(.., |due| regranted.contains(&due.id)) {
             lessor.skip_checkpoint(skipped.id, now);

@@ -60,7 +60,7 @@ mod store_stall;
 mod tests;
 pub(crate) mod waiters;
 
-use dropped::DropLogger;
+use dropped::{DropLogger, Reason};
 use held_proposals::HeldProposals;
 use impairments::Waits;
 use lease_expiry::LeaseExpiry;
@@ -250,7 +250,9 @@ impl<D: Disk> RaftThread<D> {
                 if let Some(waiter) = waiter {
                     self.waiters.add(id, waiter);
                 }
-                if raft_request::adds_data(&data) || !self.has_leader() {
+                if self.delays_expiry(&data) {
+                    self.dropped.count(Reason::DelaysExpiry);
+                } else if raft_request::adds_data(&data) || !self.has_leader() {
                     self.waiting.push((id, data));
                 } else {
                     self.next_batch.push((id, data));

@@ -234,7 +234,17 @@ impl<D: Disk> RaftThread<D> {
         }
     }
 
-    fn step_proposal(&mut self, message: raftpb::Message) {
+    fn step_proposal(&mut self, mut message: raftpb::Message) {
+        let delays_expiry = |entry: &mut raftpb::Entry| {
+            entry.r#type() == EntryType::EntryNormal
+                && entry.data.as_ref().is_some_and(|data| self.delays_expiry(data))
+        };
+        if message.entries.extract_if(.., delays_expiry).count() > 0 {
+            self.dropped.count(Reason::DelaysExpiry);
+            if message.entries.is_empty() {
+                return;
+            }
+        }
         let is_conf_change = |entry: &raftpb::Entry| entry.r#type() == EntryType::EntryConfChange;
         if !self.node.accepts_conf_changes() && message.entries.iter().any(is_conf_change) {
             let bytes_max = self.member.raft.budgets.held_proposals;

@@ -119,9 +119,8 @@ fn disk_stall_before_becoming_leader_does_not_extend_leases() {
     assert_eq!(lessor.expired(now + Duration::from_secs(6), 10), [7]);
 }
 
-/// Expires leases 7 and 8 while an anonymous client revokes lease 7 and grants it again. Returns the remaining leases.
-/// `prepare` proposes entries beforehand.
-fn leases_after_expiry(prepare: impl Fn(&mut RaftThread<SimDisk>)) -> Vec<i64> {
+/// A leader with the leases 7 and 8, whose WAL is written asynchronously. `prepare` proposes entries beforehand.
+fn leader_with_leases(prepare: impl Fn(&mut RaftThread<SimDisk>)) -> RaftThread<SimDisk> {
     let mut raft_thread = member();
     let now = clock::now();
     for id in [7, 8] {
@@ -129,26 +128,37 @@ fn leases_after_expiry(prepare: impl Fn(&mut RaftThread<SimDisk>)) -> Vec<i64> {
     }
     raft_thread.advance(now).expect("the disk works");
     prepare(&mut raft_thread);
-    raft_thread.advance(now).expect("the disk works");
     change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
     raft_thread.advance(now).expect("the disk works");
     assert!(!raft_thread.node.is_sole_leader(), "the WAL is now written asynchronously");
-    propose(&mut raft_thread, RequestKind::LeaseRevoke, &pb::LeaseRevokeRequest { id: 7 });
-    propose(&mut raft_thread, RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 600 });
+    raft_thread
+}
+
+/// Runs the expiry pass with this number while an anonymous client revokes lease 7 and grants it again. Returns the
+/// remaining leases.
+fn regrant_during_expiry(raft_thread: &mut RaftThread<SimDisk>, pass: u32) -> Vec<i64> {
+    let now = raft_thread.member.lifecycle.started;
+    propose(raft_thread, RequestKind::LeaseRevoke, &pb::LeaseRevokeRequest { id: 7 });
+    propose(raft_thread, RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 600 });
     raft_thread.advance(now).expect("the disk works");
     // Both leases expire before these requests are on disk.
-    let later = raft_thread.member.lifecycle.now() + Duration::from_millis(2500);
+    let later = raft_thread.member.lifecycle.now() + Duration::from_millis(2500) * pass;
     assert_eq!(raft_thread.member.leases.lessor.lock().expired(later, 0), [0; 0]);
     raft_thread.propose_due_leases(now);
+    leases_after_apply(raft_thread)
+}
+
+fn leases_after_apply(raft_thread: &mut RaftThread<SimDisk>) -> Vec<i64> {
+    let now = raft_thread.member.lifecycle.started;
     raft_thread.advance(now).expect("the disk works");
     let last = raft_thread.node.last_index();
-    write_until(&mut raft_thread, now, |raft_thread| raft_thread.applied >= last);
+    write_until(raft_thread, now, |raft_thread| raft_thread.applied >= last);
     raft_thread.member.leases.lessor.lock().leases()
 }
 
 #[test]
 fn lease_expiry_does_not_revoke_a_new_lease_with_the_same_id() {
-    assert_eq!(leases_after_expiry(|_| {}), [7]);
+    assert_eq!(regrant_during_expiry(&mut leader_with_leases(|_| {}), 1), [7]);
 }
 
 #[test]
@@ -183,21 +193,40 @@ fn checkpoint_of_a_revoked_lease_does_not_shorten_a_new_lease_with_the_same_id()
     assert!(lease.remaining > Some(500), "{:?}", lease.remaining);
 }
 
+/// Attaches a key to lease 7 and enables authentication, so that an anonymous client may not revoke the lease.
+fn protect_lease(raft_thread: &mut RaftThread<SimDisk>) {
+    let name = "root".to_owned();
+    let options = Some(UserAddOptions { no_password: true });
+    let role = pb::AuthUserGrantRoleRequest { user: name.clone(), role: name.clone() };
+    let user = pb::AuthUserAddRequest { name, options, ..Default::default() };
+    let put = pb::PutRequest { key: "k".into(), lease: 7, ..Default::default() };
+    propose(raft_thread, RequestKind::Put, &put);
+    raft_thread.advance(raft_thread.next_tick).expect("the disk works");
+    propose(raft_thread, RequestKind::AuthUserAdd, &user);
+    propose(raft_thread, RequestKind::AuthUserGrantRole, &role);
+    propose(raft_thread, RequestKind::AuthEnable, &pb::AuthEnableRequest {});
+    raft_thread.advance(raft_thread.next_tick).expect("the disk works");
+}
+
+#[test]
+fn new_lease_survives_if_an_unapplied_entry_permits_the_revocation_of_the_old_one() {
+    let mut raft_thread = leader_with_leases(protect_lease);
+    let root = raft_thread.member.auth.internal_caller();
+    let id = raft_thread.member.raft.ids.next();
+    let data = raft_request::encode_with_caller(id, &root, RequestKind::AuthDisable, &[]);
+    raft_thread.on_event(Event::Propose { id, data, waiter: None }).expect("the disk works");
+    assert_eq!(regrant_during_expiry(&mut raft_thread, 1), [7]);
+    assert!(!raft_thread.member.auth.is_enabled());
+    // The skipped lease is gone, so its successor can be revoked.
+    propose(&mut raft_thread, RequestKind::LeaseRevoke, &pb::LeaseRevokeRequest { id: 7 });
+    assert_eq!(leases_after_apply(&mut raft_thread), [0; 0]);
+}
+
 #[test]
 fn unauthorized_revoke_does_not_keep_an_expired_lease_alive() {
-    let remaining = leases_after_expiry(|raft_thread| {
-        let name = "root".to_owned();
-        let options = Some(UserAddOptions { no_password: true });
-        let role = pb::AuthUserGrantRoleRequest { user: name.clone(), role: name.clone() };
-        let user = pb::AuthUserAddRequest { name, options, ..Default::default() };
-        let put = pb::PutRequest { key: "k".into(), lease: 7, ..Default::default() };
-        propose(raft_thread, RequestKind::Put, &put);
-        raft_thread.advance(raft_thread.next_tick).expect("the disk works");
-        propose(raft_thread, RequestKind::AuthUserAdd, &user);
-        propose(raft_thread, RequestKind::AuthUserGrantRole, &role);
-        propose(raft_thread, RequestKind::AuthEnable, &pb::AuthEnableRequest {});
-    });
-    assert_eq!(remaining, [0; 0]);
+    let mut raft_thread = leader_with_leases(protect_lease);
+    assert_eq!(regrant_during_expiry(&mut raft_thread, 1), [7]);
+    assert_eq!(regrant_during_expiry(&mut raft_thread, 2), [0; 0]);
 }
 
 #[test]
