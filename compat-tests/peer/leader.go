@@ -83,6 +83,15 @@ func Lead(t *testing.T, addresses ...string) *Leader {
 	routes.HandleFunc("/version", func(w http.ResponseWriter, _ *http.Request) {
 		_ = json.NewEncoder(w).Encode(map[string]string{"etcdserver": "3.7.1", "etcdcluster": "3.7.0", "storage": "3.7.0"})
 	})
+	// An empty etched asks its leader whether it has run before.
+	routes.HandleFunc("/members", func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("X-Etcd-Cluster-ID", l.transport.ClusterID.String())
+		var members []map[string]any
+		for number, address := range addresses {
+			members = append(members, map[string]any{"id": ids[number], "peerURLs": []string{"http://" + address}})
+		}
+		_ = json.NewEncoder(w).Encode(members)
+	})
 	server := &http.Server{Handler: routes}
 	go func() { _ = server.Serve(listener) }()
 	for number, address := range addresses[1:] {

@@ -41,6 +41,24 @@ use crate::state::member::MemberState;
 const STOPPING: &str = "the server is stopping";
 /// The error text for a snapshot message that arrives without its data.
 const WITHOUT_DATABASE: &str = "a snapshot message must include its database";
+/// The error text for a snapshot that is the first message of a leader to an empty member.
+const SENDER_NOT_ASKED: &str = "this member has not checked yet whether it has run before";
+
+/// Like [`receive`], but a member with an empty log first asks the sender whether it has run before.
+///
+/// # Errors
+/// [`MessageRefused::Full`]. A snapshot is refused instead of held, so that the caller discards its database.
+pub fn receive_checked(member: &MemberState, message: Message) -> Result<(), MessageRefused> {
+    let contact = &member.repair.first_contact;
+    if contact.admits(&message) {
+        return receive(&member.raft, &member.peers, message);
+    }
+    if send_snapshot::is_snapshot(&message) {
+        return Err(MessageRefused::Other(SENDER_NOT_ASKED.to_owned()));
+    }
+    contact.hold(message);
+    Ok(())
+}
 
 /// Puts a message of another member into the inbox.
 ///
@@ -60,6 +78,7 @@ pub fn receive(
 
 /// Returns whether to accept traffic from the peer `from`, given the history and the peer URLs that it sent.
 pub fn accepts_history(member: &MemberState, from: u64, header: &str, peer_urls: &str) -> bool {
+    member.repair.first_contact.add_urls(from, peer_urls.split(','));
     let (is_member, is_removed) = {
         let cluster = member.cluster.read();
         (cluster.members.contains_key(&from), cluster.removed.contains(&from))
@@ -135,7 +154,7 @@ impl TransportEvents {
     fn enqueue(&self, message: Message) -> Result<(), MessageRefused> {
         let stopping_error = || MessageRefused::Other(STOPPING.to_owned());
         let member = self.member.upgrade().ok_or_else(stopping_error)?;
-        receive(&member.raft, &member.peers, message)
+        receive_checked(&member, message)
     }
 
     fn notify(&self, event: Event) {

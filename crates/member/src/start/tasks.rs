@@ -11,7 +11,7 @@ use crate::cluster::publish;
 use crate::cluster::version_monitor;
 use crate::repair::corruption;
 use crate::repair::evidence::files::RepairFiles;
-use crate::repair::running::{compare, full_member, monitor, promote};
+use crate::repair::running::{compare, first_contact, full_member, monitor, promote};
 use crate::state::member::MemberState;
 use crate::store::auto_compaction;
 use crate::store::flush::defragment;
@@ -40,7 +40,13 @@ pub fn start<D: Disk>(
     let mut stop = stop.clone();
     tasks.spawn_local(async move {
         tokio::select! {
-            _ = async { tokio::join!(run_jobs(&member), full_member::run(&member, &files)) } => {}
+            _ = async {
+                tokio::join!(
+                    first_contact::run(&member),
+                    run_jobs(&member),
+                    full_member::run(&member, &files)
+                )
+            } => {}
             _ = stop.wait_for(|stop| *stop) => {}
         }
     });

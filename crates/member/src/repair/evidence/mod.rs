@@ -3,6 +3,7 @@
 pub mod callers;
 pub mod damage;
 pub mod files;
+pub(crate) mod first_contact;
 pub(crate) mod forks;
 pub mod history;
 pub mod protocol;

@@ -12,6 +12,7 @@ use tokio::sync::{Notify, Semaphore};
 use super::callers::UnknownPeers;
 use super::damage::{DamageKind, DataFault};
 use super::files::{PastRepair, PeersFile};
+use super::first_contact::FirstContact;
 use super::forks::Forks;
 use super::history::LogHistory;
 use super::removals::Removals;
@@ -36,6 +37,7 @@ pub struct RepairState {
     /// The local history. [`LogHistory::served`] is left empty, because it is derived from the member list.
     pub(crate) history: Mutex<LogHistory>,
     pub(crate) forks: Forks,
+    pub(crate) first_contact: FirstContact,
     pub(crate) removals: Mutex<Removals>,
     pub(crate) promotes_itself: AtomicBool,
     /// Notified when the history or the list of removals changes.
@@ -79,6 +81,7 @@ impl RepairState {
             removals: Mutex::new(saved.removals),
             promotes_itself: saved.promotes_itself.into(),
             forks: Forks::default(),
+            first_contact: FirstContact::default(),
             changed: Notify::new(),
             peer_connected: Notify::new(),
             disputed: Notify::new(),

@@ -275,15 +275,22 @@ async fn fetch_etcd_view(
     urls: &[String],
     timeout: Duration,
 ) -> Result<Status, CallError> {
-    let response = client.request_any(urls, &PeerRequest::get("/members"), timeout).await;
-    let view = response.and_then(|response| {
-        let id = response.headers.get(crate::peers::links::client::CLUSTER_ID)?.to_str().ok()?;
-        Some(ClusterView {
-            cluster_id: u64::from_str_radix(id, 16).ok()?,
-            members: serde_json::from_slice(&response.body).ok()?,
-            ..ClusterView::default()
-        })
-    });
+    let view = fetch_members(client, urls, timeout).await;
     view.map(Status::Running)
         .ok_or_else(|| CallError::Failed("it returned no member list".to_owned()))
+}
+
+/// Returns the cluster ID and the members that a peer of either kind reports at `/members`.
+pub(crate) async fn fetch_members(
+    client: &PeerClient,
+    urls: &[String],
+    timeout: Duration,
+) -> Option<ClusterView> {
+    let response = client.request_any(urls, &PeerRequest::get("/members"), timeout).await?;
+    let id = response.headers.get(crate::peers::links::client::CLUSTER_ID)?.to_str().ok()?;
+    Some(ClusterView {
+        cluster_id: u64::from_str_radix(id, 16).ok()?,
+        members: serde_json::from_slice(&response.body).ok()?,
+        ..ClusterView::default()
+    })
 }

@@ -11,6 +11,7 @@
 
 pub(crate) mod compare;
 pub mod donor;
+pub(crate) mod first_contact;
 pub(crate) mod full_member;
 pub(crate) mod join;
 pub(crate) mod monitor;

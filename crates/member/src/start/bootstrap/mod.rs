@@ -283,6 +283,16 @@ pub fn boot<D: Disk>(
         flow,
         seed,
     };
+    let last_term = log.start.entries.last().map_or(log.start.mark.term, |entry| entry.term);
+    // A restored member is recognized by its history instead.
+    let is_empty = last_term <= FIRST_TERM && member.repair.history.lock().restored.is_none();
+    member.repair.first_contact.set_required(is_empty);
+    for remote in initial_cluster.iter().flat_map(|cluster| &cluster.remotes) {
+        member
+            .repair
+            .first_contact
+            .add_urls(remote.id, remote.peer_urls.iter().map(String::as_str));
+    }
     let conf_state = log.start.conf_state.clone();
     let mut node = Node::new(&raft_config, log.start)?;
     node.set_backlog_bytes_max(member.config.backlog_bytes_max());

@@ -67,7 +67,7 @@ impl Peer {
 
     fn receive(&self, message: Message) {
         // The message is dropped if the inbox is full.
-        let _ = peers::receive(&self.state.raft, &self.state.peers, message);
+        let _ = peers::receive_checked(&self.state, message);
         self.waker.take().into_iter().for_each(Waker::wake);
     }
 }
