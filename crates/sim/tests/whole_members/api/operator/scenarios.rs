@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use etched_cluster::initial::ClusterState;
+use etched_sim::SimDisk;
 
 use super::super::Goal;
 use super::super::plan::{FAR, Plan};
@@ -28,6 +29,7 @@ const ORDER: &[usize] = &[0, 1, 2];
 pub(in super::super) enum Scenario {
     JoinPastEmptyPeer,
     WipeMemberWithoutPeers,
+    WipedMemberStartsFirst,
     RestoreReplacedMember,
     DivergeAfterRestart,
     RepeatRestore,
@@ -35,13 +37,19 @@ pub(in super::super) enum Scenario {
 }
 
 /// The name, the counter that must rise, the cluster, and the steps.
-const SCENARIOS: [(&str, &str, Setup, Scenario); 6] = [
+const SCENARIOS: [(&str, &str, Setup, Scenario); 7] = [
     ("join-past-empty-peer", "procedures", Setup { size: 5, ..THREE }, Scenario::JoinPastEmptyPeer),
     (
         "wiped-without-peers",
         "WipedMemberServesAlone",
         WITH_AUTO_JOIN,
         Scenario::WipeMemberWithoutPeers,
+    ),
+    (
+        "wiped-starts-first",
+        "procedures",
+        Setup { latency: FAR, ..THREE },
+        Scenario::WipedMemberStartsFirst,
     ),
     ("restore-replaced-member", "procedures", WITH_AUTO_JOIN, Scenario::RestoreReplacedMember),
     (
@@ -77,6 +85,7 @@ pub(super) async fn perform(site: &mut Site, scenario: Scenario) {
             site.machines[0].config.initial_cluster.truncate(1);
             procedures::remove_and_add(site, 0, 1).await;
         }
+        Scenario::WipedMemberStartsFirst => wiped_member_starts_first(site).await,
         Scenario::RestoreReplacedMember => restore_replaced_member(site).await,
         Scenario::DivergeAfterRestart => procedures::diverge(site, ORDER, false).await,
         Scenario::RepeatRestore => repeat_restore(site).await,
@@ -94,6 +103,25 @@ async fn join_past_empty_peer(site: &mut Site) {
     let first = site.wait_for("m0 does not join", async || site.running(0)).await;
     assert!(first.cluster.members().is_empty(), "m0 has a log without a quorum");
     (1..4).for_each(|index| site.start(index));
+}
+
+/// One of the two members that have the last writes loses its volume in a power cut, and starts before the others.
+async fn wiped_member_starts_first(site: &mut Site) {
+    let [current, lagging, wiped] = [0, 1, 2];
+    site.await_writes(ORDER).await;
+    site.end(lagging, None).await;
+    site.await_writes(&[current, wiped]).await;
+    site.cut_power(&[current, wiped]).await;
+    site.machines[wiped].disk = SimDisk::new();
+    site.start(wiped);
+    site.wait_for("the wiped member does not start", async || site.running(wiped)).await;
+    site.start(lagging);
+    site.expect_no_service(&[lagging, wiped], "serves without the last writes").await;
+    assert!(site.has_exited(wiped), "the wiped member keeps running");
+    site.stop(&[wiped]).await;
+    site.start(current);
+    site.remove(wiped, current).await;
+    site.add(wiped, current).await;
 }
 
 /// A rolling restore begins with a member that was replaced.
