@@ -7,7 +7,7 @@
 //!         <data-dir>/member <─────────────────── one rename, after fsync ────────────────────┘
 //! ```
 //! The `member` directory is created atomically. Until then, the presence of `member.restore` prevents etched from
-//! starting. If the restore is interrupted, the next restore removes `member.restore`.
+//! starting. A signal empties `member.restore`, and the next restore removes it.
 
 use std::fs::File;
 use std::io::{BufWriter, Error as IoError, Write as _};
@@ -19,7 +19,7 @@ use etched_datadir::error::RestoreError;
 use etched_datadir::import::ImportError;
 use etched_datadir::paths::Paths;
 use etched_datadir::release::Release;
-use etched_datadir::restore::{Restore, RestoreDisk, io, lock_directory};
+use etched_datadir::restore::{Restore, RestoreDisk, empty_on_signal, io, lock_directory};
 use etched_datadir::{snap_file, snapshot};
 use etched_storage::{Options, Storage};
 use etched_wal::disk::{Disk as _, RealDisk};
@@ -72,10 +72,12 @@ fn make_for_etcd(
     let directory = &unfinished.member;
     let inner = Restore { data_dir: directory.join("etched"), ..plan.clone() };
     let restored_paths = Paths::below(&inner.data_dir, None);
-    let published = disk()
+    let registered = empty_on_signal(directory)?;
+    let converted = disk()
         .restore(&inner, contents, progress)
-        .and_then(|()| convert_to_bbolt(&restored_paths, release))
-        .and_then(|()| publish(&restored_paths.member, &plan.data_dir));
+        .and_then(|()| convert_to_bbolt(&restored_paths, release));
+    let _uninterrupted = registered.finish();
+    let published = converted.and_then(|()| publish(&restored_paths.member, &plan.data_dir));
     // Ignore cleanup errors: an earlier error takes precedence, and after a success a leftover is harmless.
     let _ = RealDisk.remove_dir(directory);
     published

@@ -25,6 +25,7 @@ use etched_datadir::progress::Progress;
 use etched_datadir::restore::{Restore, io};
 use etched_mvcc::Revision;
 use etched_proto::leasepb::Lease;
+use etched_system::ScratchDir;
 use prost::Message as _;
 
 use crate::backup::Backup;
@@ -126,12 +127,13 @@ pub async fn restore_snapshot(
     file: &Path,
     progress: &Arc<Progress>,
 ) -> Result<Restored, RestoreError> {
+    let directory =
+        file.parent().filter(|directory| *directory != Path::new("")).unwrap_or(Path::new("."));
+    // This comes first, because a killed run may have left both the file and its temporary directory.
+    let scratch = ScratchDir::new_in(directory).map_err(io("create", file))?;
     if file.symlink_metadata().is_ok() {
         return Err(io("create", file)(std::io::ErrorKind::AlreadyExists.into()).into());
     }
-    let directory =
-        file.parent().filter(|directory| *directory != Path::new("")).unwrap_or(Path::new("."));
-    let scratch = tempfile::tempdir_in(directory).map_err(io("create", file))?;
     let plan = scratch_plan(scratch.path());
     let restored =
         restore(backup, timeline, revision, history, &plan, TargetServer::Etched, progress).await?;

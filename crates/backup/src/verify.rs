@@ -11,6 +11,7 @@ use etched_client::ClientConfig;
 use etched_datadir::error::StartError;
 use etched_datadir::offline::{Offline, store_file};
 use etched_mvcc::KvHash;
+use etched_system::ScratchDir;
 
 use crate::backup::Backup;
 use crate::directory::{TargetServer, scratch_plan};
@@ -243,7 +244,7 @@ async fn restored_hash(
     revision: i64,
     floor: Option<i64>,
 ) -> Result<(KvHash, Restored), VerifyError> {
-    let directory = tempfile::tempdir().map_err(Error::from)?;
+    let directory = ScratchDir::new_in(&std::env::temp_dir()).map_err(Error::from)?;
     let plan = scratch_plan(directory.path());
     let progress = Arc::default();
     let floor = floor.map(|floor| floor.max(1));

@@ -16,6 +16,7 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use etched_system::{Removal, Unfinished, Uninterrupted};
 use etched_wal::disk::{Disk as _, PinnedDisk};
 
 use crate::export::{ExportError, SourceDirectory, io_error};
@@ -62,16 +63,22 @@ impl Exchange {
         [member.join("member.etched"), wal.join("wal.etched"), self.snap.join("snap.etched")]
     }
 
-    /// Exports `source` to the staging directories and creates the `member.moving-out` marker.
+    /// Exports `source` to the staging directories and creates the `member.moving-out` marker. The staged files must
+    /// survive a signal from then on, so the caller holds the result until the exchange is finished.
     pub(crate) fn prepare(
         &self,
         disk: &PinnedDisk,
         source: &SourceDirectory,
         ownership: &Ownership,
         progress: &Progress,
-    ) -> Result<(), ExportError> {
+    ) -> Result<Uninterrupted, ExportError> {
         self.remove_staged(disk)?;
-        source.write(disk, &self.staged, ownership, progress).inspect_err(|_| {
+        let register = |dir| Unfinished::new(dir, Removal::Whole).map_err(io_error("open", dir));
+        let database = register(&self.staged.member)?;
+        let _log = register(&self.staged.wal)?;
+        let written = source.write(disk, &self.staged, ownership, progress);
+        let uninterrupted = database.finish();
+        written.inspect_err(|_| {
             // Ignore a cleanup failure, so that the original error is reported.
             let _ = self.remove_staged(disk);
         })?;
@@ -80,7 +87,7 @@ impl Exchange {
             disk.create_new_dir(&dir).map_err(io_error("mkdir", &dir))?;
             ownership.apply(&dir).map_err(io_error("chown", &dir))?;
         }
-        Ok(())
+        Ok(uninterrupted)
     }
 
     /// Performs the remaining steps of the exchange. `source` holds the lock on etched's database until just before

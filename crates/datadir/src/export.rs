@@ -14,7 +14,7 @@
 //! - The source is never modified. It is locked in the same way as by a server, so it cannot change during the export.
 //! - `member` appears atomically, after it has passed the same checks as a conversion from etcd.
 //! - An unfinished restore uses the same name, `member.restore`, so etched refuses to start from an unfinished export.
-//!   The next export removes that directory.
+//!   A signal empties that directory, and the next export removes it.
 //!
 //! An export holds in memory one page for each level of etcd's B+tree, and the WAL entries after index A. If there are
 //! such entries and the cluster version must be lowered, the export also holds the key index in memory.
@@ -198,11 +198,11 @@ pub fn export_for(
     let unfinished = Paths::inside(plan.out_dir.join(Restore::UNFINISHED), None);
     let dir = &unfinished.member;
     RealDisk.remove_dir(dir).map_err(io_error("remove", dir))?;
+    let registered = restore::empty_on_signal(dir)?;
+    let written = source.write(&RealDisk, &unfinished, &ownership, progress);
+    let _uninterrupted = registered.finish();
     let exported =
-        source.write(&RealDisk, &unfinished, &ownership, progress).and_then(|exported| {
-            publish(&unfinished, &plan.out_dir)?;
-            Ok(exported)
-        });
+        written.and_then(|exported| publish(&unfinished, &plan.out_dir).map(|()| exported));
     if exported.is_err() {
         // Ignore a cleanup failure, so that the original error is reported.
         let _ = RealDisk.remove_dir(dir);
@@ -225,13 +225,16 @@ pub fn restore_for(
     let lock = restore::lock_directory(&plan.data_dir)?;
     let work_dir = plan.data_dir.join(Restore::UNFINISHED);
     RealDisk.remove_dir(&work_dir).map_err(io_error("remove", &work_dir))?;
+    let registered = restore::empty_on_signal(&work_dir)?;
     let export_plan =
         Export { data_dir: work_dir.join("etched"), wal_dir: None, out_dir: work_dir.join("etcd") };
     let inner = Restore { data_dir: export_plan.data_dir.clone(), wal_dir: None, ..plan.clone() };
     let exported = restore::restore(&inner, &mut |done, total| progress.set(done, total))
         .map_err(ExportError::from)
-        .and_then(|()| export_for(release, &export_plan, progress))
-        .and_then(|_| publish(&Paths::below(&export_plan.out_dir, None), &plan.data_dir));
+        .and_then(|()| export_for(release, &export_plan, progress));
+    let _uninterrupted = registered.finish();
+    let exported =
+        exported.and_then(|_| publish(&Paths::below(&export_plan.out_dir, None), &plan.data_dir));
     // Ignore a failure: an earlier error takes precedence, and after a success the leftover is harmless.
     let _ = RealDisk.remove_dir(&work_dir);
     drop(lock);

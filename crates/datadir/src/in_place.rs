@@ -14,6 +14,7 @@
 
 use std::path::{Path, PathBuf};
 
+use etched_system::{Removal, Unfinished};
 use etched_wal::disk::{Disk as _, PinnedDisk};
 
 use crate::exchange::Exchange;
@@ -72,6 +73,8 @@ pub fn convert(
         .map_err(io_error("open", &paths.store))?;
     let is_etched = exists(&paths.store)?
         && Offline::is_store(&paths.store).map_err(io_error("open", &paths.store))?;
+    // Between the renames, the data exists only under names that no server opens.
+    let _uninterrupted;
     if is_etched {
         let disk = pin_member(data_dir);
         let plan = Export { data_dir: data_dir.into(), wal_dir: None, out_dir: data_dir.into() };
@@ -84,9 +87,10 @@ pub fn convert(
         }
         let ownership = Ownership::new(&paths, None).map_err(io_error("stat", &paths.store))?;
         if exchange.is_needed() {
-            exchange.prepare(&disk, &source, &ownership, progress)?;
+            _uninterrupted = exchange.prepare(&disk, &source, &ownership, progress)?;
             return finish_exchange(&disk, Some(source));
         }
+        let registered = Unfinished::new(&new, Removal::Whole).map_err(io_error("open", &new))?;
         let written = source.write(&disk, &Paths::inside(new.clone(), None), &ownership, progress);
         let written = written.and_then(|_| {
             let sync = |dir| disk.sync_dir(dir).map_err(io_error("sync", dir));
@@ -96,6 +100,7 @@ pub fn convert(
         // Close the files first, because an SMB share cannot rename a directory that contains open files. A pinned
         // directory is open too.
         drop((source, disk));
+        _uninterrupted = registered.finish();
         if let Err(error) = written {
             // Ignore a cleanup failure, so that the original error is reported.
             let _ = outer.remove_dir(&new);

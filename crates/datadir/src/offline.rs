@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use etched_mvcc::{KvHash, Store};
 use etched_storage::{Error as StorageError, FORMAT_VERSION, OpenedState, Options, Storage};
+use etched_system::{Removal, Unfinished};
 use etched_wal::disk::{Disk as _, RealDisk};
 
 use crate::error::StartError;
@@ -68,14 +69,18 @@ impl Offline {
     /// # Errors
     /// [`StartError::Storage`].
     pub fn defragment(self, data_dir: &Path, progress: &Progress) -> Result<bool, StartError> {
-        let (storage, state) = self.open(&Paths::below(data_dir, None).store, Storage::open)?;
+        let store = Paths::below(data_dir, None).store;
+        let (storage, state) = self.open(&store, Storage::open)?;
         let records = storage.view().counts().records;
         progress.set(0, records);
         let mut copy = storage.begin_defragment()?;
+        let registered = Unfinished::new(&store.with_added_extension("new"), Removal::Whole)
+            .map_err(|source| StartError::Io { action: "handle signals".to_owned(), source })?;
         while copy.step_quickly()? {
             progress.set(copy.records(), records);
         }
         progress.set(records, records);
+        let _uninterrupted = registered.finish();
         copy.finish(|| true)?;
         Ok(state.format < FORMAT_VERSION)
     }

@@ -9,8 +9,8 @@
 //!
 //! Invariants:
 //! - The `member` directory appears atomically, and only when it is complete.
-//! - Until then, `member.restore` prevents a server from starting. A failed restore removes that directory. If a
-//!   restore is killed, the next restore removes what it left behind.
+//! - Until then, `member.restore` prevents a server from starting. A failed restore removes that directory, and
+//!   a signal empties it. If a restore is killed, the next restore removes what it left behind.
 //! - The data directory is locked throughout the restore.
 //!
 //! A restore holds one batch of records in memory. At the end it also holds the key index, as startup does.
@@ -29,6 +29,7 @@ use etched_mvcc::IndexLoader;
 use etched_proto::etcdserverpb::Metadata;
 use etched_proto::raftpb::ConfState;
 use etched_storage::{Applied, Durability, Options, Storage};
+use etched_system::{Removal, Unfinished};
 use etched_wal::disk::{Disk, RealDisk};
 use etched_wal::{Entry, EntryKind, HardState, SnapshotMark, Wal};
 use prost::Message as _;
@@ -162,6 +163,15 @@ pub fn lock_directory(dir: &Path) -> Result<File, RestoreError> {
     }
 }
 
+/// Makes a signal empty the working directory `dir`. The directory itself stays, because a server would otherwise start
+/// without the data.
+///
+/// # Errors
+/// [`RestoreError::Io`].
+pub fn empty_on_signal(dir: &Path) -> Result<Unfinished, RestoreError> {
+    Unfinished::new(dir, Removal::Contents).map_err(io("open", dir))
+}
+
 /// Fails if the data directory has an unfinished restore.
 ///
 /// # Errors
@@ -219,7 +229,10 @@ impl<D: Disk> RestoreDisk<'_, D> {
         let unfinished = plan.unfinished();
         let was_unfinished = dir_exists(&self.disk, &unfinished.member).unwrap_or_default();
         self.begin(plan, &unfinished)?;
-        let result = self.fill(plan, contents, progress, &unfinished).and_then(|(store, term)| {
+        let registered = empty_on_signal(&unfinished.member)?;
+        let filled = self.fill(plan, contents, progress, &unfinished);
+        let _uninterrupted = registered.finish();
+        let result = filled.and_then(|(store, term)| {
             // Keep the database open until the rename. On file systems without directory locks, a concurrent restore
             // detects the running restore through the database file's lock.
             let close_store = || {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use etched_bolt::{Builder, Database, Layout};
+use etched_system::{Removal, Unfinished};
 
 /// Time between two attempts to lock a file in use.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -83,7 +84,10 @@ impl LockedDatabase {
         let unfinished = self.path.with_file_name(UNFINISHED);
         // Remove the temporary file that a killed attempt may have left behind.
         let _ = std::fs::remove_file(&unfinished);
-        if let Err(error) = self.prepare_copy(&unfinished) {
+        let registered = Unfinished::new(&unfinished, Removal::Whole)?;
+        let prepared = self.prepare_copy(&unfinished);
+        let _uninterrupted = registered.finish();
+        if let Err(error) = prepared {
             let _ = std::fs::remove_file(&unfinished);
             return Err(error);
         }

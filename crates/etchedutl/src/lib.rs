@@ -42,6 +42,7 @@ use etched_cli::cobra::ArgumentError;
 
 /// Runs the command given by the process's arguments.
 pub fn main() -> ExitCode {
+    etched_system::remove_unfinished_on_signals();
     let words: Vec<String> =
         std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     match commands::run(&words) {

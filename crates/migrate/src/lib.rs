@@ -28,7 +28,7 @@ pub use etched_datadir::export::{export_for, restore_for};
 pub use etched_datadir::in_place;
 pub use etched_datadir::release::Release;
 use etched_datadir::restore::Restore;
-use signal_hook::consts::SIGINT;
+use etched_system::catch_interrupt;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, timeout};
 
@@ -52,8 +52,6 @@ const TICK: Duration = Duration::from_millis(100);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of lease requests in flight.
 const LEASE_REQUESTS_MAX: usize = 64;
-/// Exit code after a second interrupt, as in a shell.
-const INTERRUPTED: i32 = 130;
 
 /// Copies a cluster. Calls `report` with one line for each step.
 ///
@@ -219,7 +217,7 @@ impl Copier<'_> {
         cluster_id: u64,
     ) -> Result<Session, AttemptError> {
         (self.report)("fetching a snapshot");
-        let mut file = self.target.begin()?;
+        let (mut file, registered) = self.target.begin()?;
         let report = &mut self.report;
         let mut last_report = Instant::now();
         let mut progress = |received: u64, remaining: u64| {
@@ -232,6 +230,8 @@ impl Copier<'_> {
         drop(session);
         (self.report)("importing the snapshot");
         self.target.import_snapshot(file, cluster_id)?;
+        // From here on, the next run resumes the copy, so a signal must leave it in place.
+        drop(registered);
         if self.target.may_have_had_v2_keys()? {
             (self.report)("if the source runs with --enable-v2, its v2 API keys are not copied");
         }
@@ -279,7 +279,7 @@ impl Copier<'_> {
             Some(interrupted) => Arc::clone(interrupted),
             None => {
                 (self.report)("copying new writes; press Ctrl-C to finish the copy");
-                Arc::clone(self.interrupted.insert(catch_interrupts().map_err(CopyError::Begin)?))
+                Arc::clone(self.interrupted.insert(catch_interrupt().map_err(CopyError::Begin)?))
             }
         };
         let mut reported_revision = 0;
@@ -357,16 +357,4 @@ impl Copier<'_> {
         self.fetch_leases(session).await?;
         Ok(SourceCheck { hash, alarms })
     }
-}
-
-/// Returns a flag that the first interrupt sets. A second interrupt terminates the process.
-fn catch_interrupts() -> std::io::Result<Arc<AtomicBool>> {
-    let interrupted = Arc::new(AtomicBool::new(false));
-    signal_hook::flag::register_conditional_shutdown(
-        SIGINT,
-        INTERRUPTED,
-        Arc::clone(&interrupted),
-    )?;
-    signal_hook::flag::register(SIGINT, Arc::clone(&interrupted))?;
-    Ok(interrupted)
 }

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,6 +22,7 @@ use etched_proto::mvccpb::event::EventType;
 use etched_proto::mvccpb::{Event, KeyValue};
 use etched_storage::Error::{Damaged, Foreign, Missing};
 use etched_storage::{Commit, Durability, Options, Storage, Table};
+use etched_system::Unfinished;
 use etched_wal::disk::{Disk as _, RealDisk};
 use prost::Message as _;
 
@@ -170,23 +170,18 @@ impl Target {
         self.unfinished.member.clone()
     }
 
-    /// Removes the old copy, and creates a file for a snapshot.
-    pub(super) fn begin(&mut self) -> Result<File, CopyError> {
+    /// Removes the old copy, and creates an unnamed file for a snapshot. A signal empties the staging directory until
+    /// the second result is dropped.
+    pub(super) fn begin(&mut self) -> Result<(File, Unfinished), CopyError> {
         self.storage = None;
         self.disk().begin(&self.plan, &self.unfinished)?;
-        let path = self.snapshot_file();
-        let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path);
-        Ok(file.map_err(restore::io("create", &path))?)
+        Ok((self.temp_file()?, restore::empty_on_signal(&self.unfinished.member)?))
     }
 
     /// Creates an unnamed temporary file in the staging directory.
     pub(super) fn temp_file(&self) -> Result<File, CopyError> {
         let directory = &self.unfinished.member;
         Ok(tempfile::tempfile_in(directory).map_err(restore::io("create", directory))?)
-    }
-
-    fn snapshot_file(&self) -> PathBuf {
-        self.unfinished.member.join("snapshot")
     }
 
     fn disk(&self) -> RestoreDisk<'static, RealDisk> {
@@ -214,9 +209,6 @@ impl Target {
         let rows = vec![(Table::Meta, Bytes::from_static(COPY_OF), Some(row))];
         let commit = Commit { rows, ..Commit::default() };
         storage.commit(&commit, Durability::Checkpoint).map_err(ImportError::from)?;
-        drop(database);
-        let file = self.snapshot_file();
-        RealDisk.remove(&file).map_err(restore::io("remove", &file))?;
         self.attach(storage)
     }
 

@@ -1,5 +1,6 @@
 //! The server's interface to the operating system: memory and CPU limits, free disk space, file handles, threads and
-//! their priorities. The memory budgets are derived from these limits.
+//! their priorities. The memory budgets are derived from these limits. The tools also find their temporary files and
+//! shell quoting here.
 //!
 //! ```text
 //! cgroup, GOMEMLIMIT ──> Limits::memory ──a fixed fraction for each use, up to a maximum──> Budgets
@@ -19,7 +20,10 @@ mod page_cache;
 mod pinned;
 pub mod pool;
 mod priority;
+mod scratch;
+mod shell;
 mod terminal;
+mod unfinished;
 mod volume;
 
 use std::path::Path;
@@ -30,7 +34,12 @@ pub use only_handle::is_only_handle;
 pub use page_cache::page_cache_bytes;
 pub use pinned::{Displaced, PinnedPaths};
 pub use priority::lower_priority;
+pub use scratch::ScratchDir;
+pub use shell::shell_quote;
 pub use terminal::has_window;
+pub use unfinished::{
+    Removal, Unfinished, Uninterrupted, catch_interrupt, remove_unfinished_on_signals,
+};
 pub use volume::Blocks;
 
 const MIB: usize = 1 << 20;

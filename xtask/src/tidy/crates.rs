@@ -96,6 +96,7 @@ const RULES: [CrateRule; 42] = [
     CrateRule {
         name: "etched-datadir",
         may_use: &[
+            "etched-system",
             "etched-bolt",
             "etched-proto",
             "etched-mvcc",
@@ -130,6 +131,7 @@ const RULES: [CrateRule; 42] = [
     CrateRule {
         name: "etched-migrate",
         may_use: &[
+            "etched-system",
             "etched-client",
             "etched-bolt",
             "etched-proto",
@@ -145,6 +147,7 @@ const RULES: [CrateRule; 42] = [
     CrateRule {
         name: "etched-backup",
         may_use: &[
+            "etched-system",
             "etched-bolt",
             "etched-proto",
             "etched-mvcc",
@@ -159,7 +162,13 @@ const RULES: [CrateRule; 42] = [
     },
     CrateRule {
         name: "etched-status",
-        may_use: &["etched-proto", "etched-tls", "etched-client", "etched-exposition"],
+        may_use: &[
+            "etched-system",
+            "etched-proto",
+            "etched-tls",
+            "etched-client",
+            "etched-exposition",
+        ],
         must_not_reach: &[],
     },
     CrateRule {
@@ -260,6 +269,7 @@ const RULES: [CrateRule; 42] = [
     CrateRule {
         name: "etched-recover",
         may_use: &[
+            "etched-system",
             "etched-bolt",
             "etched-proto",
             "etched-mvcc",
@@ -277,6 +287,7 @@ const RULES: [CrateRule; 42] = [
     CrateRule {
         name: "etched",
         may_use: &[
+            "etched-system",
             "etched-failpoints",
             "etched-server",
             "etched-proxy",

@@ -17,9 +17,8 @@ mod difference;
 mod error;
 
 use std::collections::BTreeMap;
-use std::fs::{File, Permissions};
+use std::fs::File;
 use std::io::{BufWriter, Write as _};
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,6 +32,7 @@ use etched_datadir::progress::Progress;
 use etched_datadir::release::Release;
 use etched_datadir::takeover::{self, EtcdDirectory, Examined};
 use etched_storage::{Durability, Storage, Table};
+use etched_system::ScratchDir;
 
 use crate::replay::{ELECTION_TIMEOUT, HEARTBEAT, applier};
 use crate::state_file::{EtcdDatabase, StateFile};
@@ -151,16 +151,14 @@ pub fn rehearse(
     })
 }
 
-fn private_directory(plan: &Rehearsal) -> Result<tempfile::TempDir, Inconclusive> {
+fn private_directory(plan: &Rehearsal) -> Result<ScratchDir, Inconclusive> {
     let resolve = |dir| resolved(dir).map_err(context(BAD_WORK));
     if resolve(&plan.work_dir)?.starts_with(resolve(&plan.data_dir)?) {
         return Err(context(BAD_WORK)(
             "the temporary directory (--work-dir) must not be inside the copy",
         ));
     }
-    let mut directory = tempfile::Builder::new();
-    directory.prefix("etched-rehearsal-").permissions(Permissions::from_mode(0o700));
-    directory.tempdir_in(&plan.work_dir).map_err(context(BAD_WORK))
+    ScratchDir::new_in(&plan.work_dir).map_err(context(BAD_WORK))
 }
 
 /// The input files, validated and locked.
