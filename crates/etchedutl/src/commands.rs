@@ -5,6 +5,7 @@ use std::path::Path;
 
 use etched_bolt::{Database, snapshot};
 use etched_cli::go_values::io_reason;
+use etched_recover::check_complete;
 use etched_server::Offline;
 
 use crate::Failure;
@@ -219,6 +220,7 @@ fn status(args: &ParsedArguments) -> Result<String, Failure> {
         Failure::Failed(text)
     };
     let status = snapshot::status(&Database::open(file).map_err(failed)?).map_err(failed)?;
+    check_complete(Path::new(path)).map_err(|error| Failure::Failed(error.to_string()))?;
     Ok(format.status(&status))
 }
 

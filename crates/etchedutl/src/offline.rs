@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use etched_cli::go_values::io_reason;
-use etched_recover::{ReadError, hash_etcd_database};
+use etched_recover::{ReadError, check_complete, hash_etcd_database};
 use etched_server::{KvHash, Offline, StartError, store_file};
 
 use crate::data_dir::require_store;
@@ -46,7 +46,13 @@ pub(crate) fn hash_kv(args: &ParsedArguments) -> Result<String, Failure> {
         if is_etcd_database(file) {
             return hash_of_etcd(args, file, revision);
         }
-        offline(args).hash_kv(file, revision, progress).map_err(|error| message(&error))
+        let hash = offline(args).hash_kv(file, revision, progress);
+        // Check only now: the file was incomplete while the hash waited for a server to stop. A lock or damage is the
+        // more useful error.
+        if matches!(hash, Ok(_) | Err(StartError::Store(_))) {
+            check_complete(file).map_err(|error| error.to_string())?;
+        }
+        hash.map_err(|error| message(&error))
     });
     hash.map(|hash| format.hash(&hash)).map_err(Failure::Failed)
 }
@@ -67,6 +73,7 @@ fn is_etcd_database(file: &Path) -> bool {
 fn hash_of_etcd(args: &ParsedArguments, file: &Path, revision: i64) -> Result<KvHash, String> {
     etcd_database::wait_until_unused(file, offline(args).lock_timeout)
         .map_err(|error| error.to_string())?;
+    check_complete(file).map_err(|error| error.to_string())?;
     hash_etcd_database(file, revision).map_err(|error| match error {
         ReadError::Start(error) => message(&error),
         error => error.to_string(),

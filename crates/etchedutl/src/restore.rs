@@ -6,7 +6,8 @@ use etched_cli::go_values::{io_reason, quote};
 use etched_cli::initial_cluster::{BootstrapError, InitialCluster};
 use etched_cli::urls::{Url, UrlError};
 use etched_migrate::{Release, restore_for};
-use etched_server::{ExportError, Restore, RestoreError};
+use etched_recover::check_complete;
+use etched_server::{ExportError, Offline, Restore, RestoreError};
 
 use crate::Failure;
 use crate::progress::with_progress_bar;
@@ -51,6 +52,10 @@ pub(crate) fn run(args: &ParsedArguments) -> Result<String, Failure> {
     };
     let plan = plan(args, Path::new(snapshot), bump(args)?, args.text(&CLUSTER))?;
     let release = release(args, args.text(&TO))?;
+    // The restore itself refuses the database of a killed etched member.
+    if plan.skip_hash_check && !Offline::is_store(&plan.snapshot).unwrap_or(true) {
+        check_complete(&plan.snapshot).map_err(|error| Failure::Failed(error.to_string()))?;
+    }
     log("restoring snapshot", &plan);
     let restored = with_progress_bar(|progress| match release {
         Some(release) => restore_for(release, &plan, progress),

@@ -14,12 +14,13 @@
 //! Directories are loaded one at a time. Each needs as much memory as a server with the same data.
 //!
 //! [`rehearsal`] uses the same readers and the same replay to rehearse a migration from etcd, and
-//! [`hash_etcd_database`] uses the reader of etcd's database.
+//! [`hash_etcd_database`] uses the reader of etcd's database. [`check_complete`] compares a database with its WAL.
 
 mod compare;
 mod directory;
 mod error;
 mod etcd_hash;
+mod killed;
 mod log;
 pub mod rehearsal;
 mod replay;
@@ -30,4 +31,5 @@ pub use directory::{Alarm, Directory, MemberRole, Position, recover};
 pub use error::{ReadError, RecoverError};
 pub use etcd_hash::hash_etcd_database;
 pub use etched_proto::MemberId;
+pub use killed::{IncompleteDatabase, check_complete};
 pub use state_file::Software;
