@@ -4,11 +4,14 @@ package clusters
 
 import (
 	"crypto/rand"
+	"crypto/tls"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
 	"net/http/httputil"
 	"net/url"
+	"os"
+	"path/filepath"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -53,10 +56,10 @@ func TestStatusReportsUnknownForRefusedAdvertisedClientURL(t *testing.T) {
 	statusVia(t, members[0], "--endpoints="+members[1].Client, "--endpoints="+members[2].Client).healthy()
 }
 
-func TestStatusUsesSeparateHTTPPortAndDetectsClockDrift(t *testing.T) {
+func TestStatusNeedsSeparateHTTPPortOfEtcdAndDetectsClockDrift(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	members := StartCluster(t, threeEtched, StableLeader).Members
+	members := StartCluster(t, []Kind{Etched, Etched, Etcd}, StableLeader).Members
 	var drift atomic.Int64
 	var endpoints []string
 	for _, s := range members {
@@ -76,14 +79,55 @@ func TestStatusUsesSeparateHTTPPortAndDetectsClockDrift(t *testing.T) {
 		t.Cleanup(server.Close)
 		endpoints = append(endpoints, "--endpoints="+server.URL)
 	}
-	require.Contains(t, statusVia(t, members[0]).healthy().output, "--listen-client-http-urls")
+	report := statusVia(t, members[0]).await("the gap", func(report statusReport) bool {
+		return strings.Contains(report.output, "--listen-client-http-urls") && report.CanLose != nil
+	})
+	require.NotZero(t, report.code)
+	require.NotZero(t, statusVia(t, members[0]).run("--wait=1s").code)
 	status := statusVia(t, members[0], endpoints...)
 	status.healthy()
 	drift.Store(int64(time.Hour))
 	require.Contains(t, status.awaitFindings(2, "clock-drift m2").Evidence, "ahead of")
 }
 
-func TestStatusDetectsHungDiskWithoutMetrics(t *testing.T) {
+func TestStatusSeesConditionsThroughGRPCOnlyPort(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	for _, scheme := range []string{"http", "https"} {
+		t.Run(scheme, func(t *testing.T) {
+			t.Parallel()
+			s, authority := Start(t, Etched), NewAuthority(t)
+			cert, url := authority.Sign(t, "member"), scheme+"://"+s.Client
+			flags := []string{"--listen-client-http-urls=" + scheme + "://" + FreePort(t)}
+			if scheme == "https" {
+				s.Secured = &ClientTLS{Authority: authority, Own: cert}
+				flags = append(flags, "--listen-client-urls="+url, "--advertise-client-urls="+url, "--client-cert-auth",
+					"--cert-file="+cert.CertFile, "--key-file="+cert.KeyFile, "--trusted-ca-file="+authority.File)
+			}
+			s.Stop(t)
+			s.Launch(t, flags...)
+			status := statusVia(t, s, s.Secured.Flags()...)
+			status.requireSettled()
+
+			// Other HTTP clients are refused, as in etcd.
+			pair, err := tls.LoadX509KeyPair(cert.CertFile, cert.KeyFile)
+			require.NoError(t, err)
+			transport := &http.Transport{Protocols: new(http.Protocols),
+				TLSClientConfig: &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{pair}}}
+			transport.Protocols.SetHTTP2(true)
+			transport.Protocols.SetUnencryptedHTTP2(true)
+			response, err := (&http.Client{Transport: transport}).Get(url + "/metrics")
+			require.NoError(t, err)
+			require.NoError(t, response.Body.Close())
+			require.Equal(t, http.StatusUnsupportedMediaType, response.StatusCode)
+
+			require.NoError(t, os.Remove(filepath.Join(s.DataDir, "member/snap/db")))
+			status.requireBlocking("file-gone")
+		})
+	}
+}
+
+func TestStatusDetectsHungDiskThroughGRPCOnlyPort(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, StableLeader).Members

@@ -221,11 +221,10 @@ func TestStatusDistinguishesMistakenForceNewClusterFromRecovery(t *testing.T) {
 	})
 }
 
-func TestStatusNotesOldMembersThatReturnAfterRecovery(t *testing.T) {
+func TestStatusReportsOldMembersThatReturnAfterRecovery(t *testing.T) {
 	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
 		members := StartCluster(t, []Kind{Etched, kind, kind}).Members
 		first, old, status := members[0], members[1:], statusVia(t, members[0])
-		hasNote := func(report statusReport) bool { return report.hasNote("contacted-by-other-cluster", "m0") }
 		setKey(t, first, "old")
 		killAll(members...)
 		recovered := filepath.Join(t.TempDir(), "data")
@@ -233,15 +232,14 @@ func TestStatusNotesOldMembersThatReturnAfterRecovery(t *testing.T) {
 			"--initial-cluster=m0="+first.PeerURL(), "--initial-advertise-peer-urls="+first.PeerURL(), "--initial-cluster-token=new")
 		first.DataDir = recovered
 		first.Restart(t)
-		require.False(t, hasNote(status.healthy()))
+		status.healthy()
 
 		RestartAll(t, old)
-		status.await("the note", hasNote)
-		status.healthy()
-		status.requireSettled()
+		status.awaitFindings(2, "contacted-by-other-cluster m0")
+		require.Zero(t, status.run("--wait=1m").code)
 
 		killAll(old...)
-		status.await("the end of the note", func(report statusReport) bool { return report.CanLose != nil && !hasNote(report) })
+		status.healthy()
 	})
 }
 

@@ -48,7 +48,7 @@ const GRPC_TYPE: &[u8] = b"application/grpc";
 pub enum Service {
     /// gRPC and HTTP, told apart by the first bytes.
     GrpcAndHttp,
-    /// gRPC only.
+    /// gRPC only, and the metrics for `etchedutl status`.
     Grpc,
     /// HTTP without gRPC.
     Http(PortKind),
@@ -387,7 +387,7 @@ fn handle_http(
 fn is_grpc<B>(connection: &Connection, request: &Request<B>) -> bool {
     match connection.service {
         Service::Http(_) => false,
-        Service::Grpc => true,
+        Service::Grpc => !is_status_scrape(request),
         // With TLS, one HTTP/2 server handles both gRPC and HTTP, and distinguishes them by content type, as etcd does.
         Service::GrpcAndHttp if connection.secure => {
             let content_type = request.headers().get(CONTENT_TYPE);
@@ -396,6 +396,12 @@ fn is_grpc<B>(connection: &Connection, request: &Request<B>) -> bool {
         }
         Service::GrpcAndHttp => true,
     }
+}
+
+/// Whether `etchedutl status` asks for the metrics, which it needs to diagnose a member. Its header distinguishes it
+/// from other HTTP clients, which a gRPC-only address refuses as in etcd.
+fn is_status_scrape<B>(request: &Request<B>) -> bool {
+    request.uri().path() == "/metrics" && request.headers().contains_key("etched-status")
 }
 
 /// Runs hyper's tasks on the connection's own thread.

@@ -6,8 +6,8 @@ use std::time::Duration;
 use http::{Request, header};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::{Bytes, Incoming};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
+use hyper::client::conn::{http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::time::timeout;
 
 use crate::endpoint::Endpoint;
@@ -22,6 +22,15 @@ pub struct MetricsPage {
     pub date: Option<String>,
 }
 
+/// The protocol in which to ask for the metrics.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Protocol {
+    /// For every address that serves HTTP. Without TLS, such an address routes every HTTP/2 connection to gRPC.
+    Http1,
+    /// For a gRPC-only address of etched, which serves the metrics to requests with the header `etched-status`.
+    Http2,
+}
+
 /// The metrics of the member at this endpoint.
 ///
 /// # Errors
@@ -29,8 +38,9 @@ pub struct MetricsPage {
 pub async fn metrics_page(
     endpoint: &Endpoint,
     tls: &etched_tls::Client,
+    protocol: Protocol,
 ) -> io::Result<MetricsPage> {
-    let response = timeout(RESPONSE_TIMEOUT, get(endpoint, tls)).await??;
+    let response = timeout(RESPONSE_TIMEOUT, get(endpoint, tls, protocol)).await??;
     if !response.status().is_success() {
         return Err(io::Error::other(format!("/metrics responded with {}", response.status())));
     }
@@ -44,17 +54,30 @@ pub async fn metrics_page(
     Ok(MetricsPage { text: String::from_utf8(body.into()).map_err(io::Error::other)?, date })
 }
 
-/// Requests `/metrics` over HTTP/1. Without TLS, etcd routes every HTTP/2 connection to gRPC. An etched member also
-/// does not serve HTTP/2 until it has joined its cluster.
 async fn get(
     endpoint: &Endpoint,
     tls: &etched_tls::Client,
+    protocol: Protocol,
 ) -> io::Result<http::Response<Incoming>> {
-    let (socket, _) = endpoint.connect_for(b"http/1.1", tls).await?;
-    let request = Request::get("/metrics").header(header::HOST, &*endpoint.authority);
-    let request = request.body(Empty::<Bytes>::new()).map_err(io::Error::other)?;
-    let (mut sender, connection) =
-        http1::handshake(TokioIo::new(socket)).await.map_err(io::Error::other)?;
-    tokio::spawn(connection);
-    sender.send_request(request).await.map_err(io::Error::other)
+    let request = Request::builder().header(header::HOST, &*endpoint.authority);
+    let request = request.header("etched-status", "1");
+    let to = |uri: &str| request.uri(uri).body(Empty::<Bytes>::new()).map_err(io::Error::other);
+    let response = match protocol {
+        Protocol::Http1 => {
+            let (socket, _) = endpoint.connect_for(b"http/1.1", tls).await?;
+            let (mut sender, connection) =
+                http1::handshake(TokioIo::new(socket)).await.map_err(io::Error::other)?;
+            tokio::spawn(connection);
+            sender.send_request(to("/metrics")?).await
+        }
+        Protocol::Http2 => {
+            let (socket, _) = endpoint.connect_for(b"h2", tls).await?;
+            let connecting = http2::handshake(TokioExecutor::new(), TokioIo::new(socket));
+            let (mut sender, connection) = connecting.await.map_err(io::Error::other)?;
+            tokio::spawn(connection);
+            let scheme = if endpoint.secure { "https" } else { "http" };
+            sender.send_request(to(&format!("{scheme}://{}/metrics", endpoint.authority))?).await
+        }
+    };
+    response.map_err(io::Error::other)
 }

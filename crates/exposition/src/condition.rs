@@ -130,7 +130,7 @@ conditions! {
 
     MemberRepaired = "member-repaired", Note, PASSES, "REPAIR.md#after-a-repair";
     RestartsRepeated = "restarts-repeated", Note, PASSES, "TROUBLESHOOTING.md#a-member-keeps-restarting";
-    ContactedByOtherCluster = "contacted-by-other-cluster", Note, PASSES, "RESTORE.md#old-members-have-returned";
+    ContactedByOtherCluster = "contacted-by-other-cluster", Warning, PASSES, "RESTORE.md#old-members-have-returned";
     SettingIgnored = "setting-ignored", Note, PASSES, "TROUBLESHOOTING.md#a-member-does-not-answer";
     ClientUrlShared = "client-url-shared", Note, PASSES, "STATUS.md#notes";
     VersionsDiffer = "versions-differ", Note, PASSES, "STATUS.md#notes";

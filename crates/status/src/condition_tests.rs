@@ -183,17 +183,19 @@ fn broken_link_to_learner_does_not_affect_fault_tolerance() {
 }
 
 #[test]
-fn only_ongoing_requests_from_another_cluster_produce_a_note() {
-    for (value, expected) in [("+9", &["contacted-by-other-cluster"][..]), ("9", &[])] {
+fn only_ongoing_requests_from_another_cluster_degrade_the_health() {
+    for (value, expected, health) in
+        [("+9", "contacted-by-other-cluster m1", Health::Degraded), ("9", "", Health::Healthy)]
+    {
         let metric = format!("etched_other_cluster_requests_total {value}");
         let report = report("m", [1, 2, 3].map(|id| serving(id, &metric)));
-        assert_eq!(notes(&report), expected);
-        assert_eq!((report.health, report.is_settled), (Health::Healthy, true));
+        assert_eq!(finding_ids(&report), expected);
+        assert_eq!((report.health, report.is_settled), (health, true));
     }
 }
 
 #[test]
-fn cluster_id_mismatch_replaces_the_note_about_another_cluster() {
+fn cluster_id_mismatch_replaces_the_finding_about_another_cluster() {
     let metrics = "etched_other_cluster_requests_total +9\n\
                    etched_peer_stream_failed{cause=\"other_cluster\",peer=\"2\"} 1";
     let report = with_third(serving(3, metrics));

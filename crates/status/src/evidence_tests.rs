@@ -220,13 +220,10 @@ fn broken_link_advice_mentions_changed_peer_url() {
 }
 
 #[test]
-fn grpc_only_port_is_healthy_unless_write_hangs() {
-    let grpc_only = || Probe { scrapes: None, rejects_scrapes: true, ..serving(3, "") };
-    let report = with_third(grpc_only());
-    assert_eq!(report.health, Health::Healthy);
+fn member_without_metrics_is_never_healthy_or_settled() {
+    let report = with_third(Probe { scrapes: None, ..serving(3, "") });
+    assert_eq!((report.health, report.is_settled), (Health::Unknown, false));
     assert!(report.unseen[0].text.contains("--listen-client-http-urls"));
-    let stalled = Probe { write_pending: Duration::from_secs(5), ..grpc_only() };
-    assert_eq!(finding_ids(&with_third(stalled)), "disk-hangs m3");
 }
 
 #[test]

@@ -108,12 +108,6 @@ pub(crate) struct Probe {
     /// The first and the latest scrape, both from the same member.
     pub(crate) scrapes: Option<[Arc<Scrape>; 2]>,
     pub(crate) scrape_error: Option<String>,
-    /// Whether the endpoint rejected the latest metrics request. A timeout or a refused connection does not count as a
-    /// rejection, because it may indicate a fault.
-    pub(crate) rejects_scrapes: bool,
-    /// How long a WAL write had been pending at the time of the latest `Status` call. etched reports this only for a
-    /// slow write.
-    pub(crate) write_pending: Duration,
     pub(crate) clock: Option<ClockOffset>,
     /// Whether several members have responded at this endpoint, as happens behind a load balancer.
     pub(crate) is_balanced: bool,
@@ -275,7 +269,7 @@ impl Probe {
     }
 
     pub(crate) fn write_pending_seconds(&self) -> f64 {
-        self.value("etched_wal_write_pending_seconds").unwrap_or(self.write_pending.as_secs_f64())
+        self.value("etched_wal_write_pending_seconds").unwrap_or(0.0)
     }
 
     /// Returns the bytes that count towards the quota. etcd counts its whole database file.

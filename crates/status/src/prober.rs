@@ -4,12 +4,12 @@
 //! and has applied all committed entries, and requires no key permissions.
 
 use std::future::pending;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etched_client::endpoint::Endpoint;
-use etched_client::metrics_page::metrics_page;
+use etched_client::metrics_page::{MetricsPage, Protocol, metrics_page};
 use etched_client::{Channel, Client, Error};
 use etched_proto::etcdserverpb as pb;
 use jiff::Timestamp;
@@ -30,9 +30,6 @@ const SPARSE_SCRAPE_INTERVAL: Duration = Duration::from_millis(1100);
 /// How long a sparse prober waits for a linearizable member list before it asks for the local one.
 const LOCAL_LIST_DELAY: Duration = Duration::from_millis(400);
 const RETRY_INTERVAL: Duration = Duration::from_millis(400);
-/// The `Status` response header that reports how long a WAL write has been pending. It reveals a stalled disk even if
-/// the port serves no metrics.
-const WRITE_PENDING: &str = "etched-wal-write-pending-ms";
 const INVALID_TOKEN: &str = "invalid auth token";
 const NEEDS_USER: &str = "the cluster requires authentication. Specify --user, or --cert and --key";
 
@@ -63,10 +60,27 @@ impl Prober {
         tokio::join!(self.poll_endpoint(), self.poll_metrics());
     }
 
+    /// Fetches the metrics in the first of `protocols` that the endpoint accepts, and puts that one first.
+    async fn fetch_metrics(&self, protocols: &mut [Protocol; 2]) -> io::Result<MetricsPage> {
+        let fetch = |protocol| metrics_page(&self.endpoint, self.client.tls(), protocol);
+        let error = match fetch(protocols[0]).await {
+            Err(error)
+                if !matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::ConnectionRefused) =>
+            {
+                error
+            }
+            page => return page,
+        };
+        let page = fetch(protocols[1]).await.map_err(|_| error)?;
+        protocols.reverse();
+        Ok(page)
+    }
+
     async fn poll_metrics(&self) {
+        let mut protocols = [Protocol::Http1, Protocol::Http2];
         loop {
             let sent = Timestamp::now();
-            let page = metrics_page(&self.endpoint, self.client.tls()).await;
+            let page = self.fetch_metrics(&mut protocols).await;
             let received = Timestamp::now();
             self.update(|probe| match page {
                 Ok(page) => {
@@ -87,11 +101,7 @@ impl Prober {
                     probe.scrapes = Some([first, latest]);
                     probe.scrape_error = None;
                 }
-                Err(error) => {
-                    probe.rejects_scrapes =
-                        !matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::ConnectionRefused);
-                    probe.scrape_error = Some(printable(&error.to_string()));
-                }
+                Err(error) => probe.scrape_error = Some(printable(&error.to_string())),
             });
             sleep(match self.pace {
                 Pace::Sparse => SPARSE_SCRAPE_INTERVAL,
@@ -229,11 +239,7 @@ impl Prober {
             probe.failure = None;
         }
         probe.status_error = result.as_ref().err().map(|error| printable(&error.to_string()));
-        let response = result?;
-        let millis = response.metadata().get(WRITE_PENDING).and_then(|value| value.to_str().ok());
-        probe.write_pending =
-            Duration::from_millis(millis.and_then(|text| text.parse().ok()).unwrap_or(0));
-        let status = response.into_inner();
+        let status = result?.into_inner();
         probe.first_applied.get_or_insert(status.raft_applied_index);
         probe.status = Some(status);
         if probe.scrape().is_some_and(|scrape| scrape.member_id() != probe.member_id()) {

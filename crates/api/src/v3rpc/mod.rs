@@ -303,7 +303,6 @@ fn dispatch_rare(
         Method::Observe => {
             Box::pin(tonic_adapter::stream::<LeaderRequest>(call, request, credentials))
         }
-        Method::Status => tonic_adapter::status(call, request, credentials),
         _ => tonic_adapter::unary(call, request, credentials),
     }
 }

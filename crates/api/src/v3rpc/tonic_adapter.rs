@@ -28,7 +28,7 @@ use super::responses::response_stream::{self, ResponseStream};
 use super::services::auth::AuthService;
 use super::services::cluster::ClusterService;
 use super::services::concurrency::Client;
-use super::services::maintenance::{MaintenanceService, report_hanging_write};
+use super::services::maintenance::MaintenanceService;
 use crate::state::{Api, Frontend};
 use crate::tonic_services::auth_server::{self, AuthServer};
 use crate::tonic_services::cluster_server::{self, ClusterServer};
@@ -57,22 +57,6 @@ pub(super) fn unary(
         let message = unconstrained(next_message(&mut response)).await?.ok_or_else(mismatch)?;
         check_length(message.len() - PREFIX_LEN)?;
         Ok(message.into())
-    })
-}
-
-/// Serves `Status`. The header that reports a hanging WAL write is added here, because [`unary`] passes on only the
-/// message of tonic's response.
-pub(super) fn status(
-    call: Call,
-    request: Request<GrpcRequestBody>,
-    credentials: Credentials,
-) -> ResponseFuture {
-    let frontend = Arc::clone(&call.frontend);
-    let response = unary(call, request, credentials);
-    Box::pin(async move {
-        let mut response = response.await;
-        report_hanging_write(&frontend.latest().member.metrics, response.headers_mut());
-        response
     })
 }
 

@@ -49,7 +49,7 @@ pub(super) fn faults(facts: &Facts<'_>) -> Vec<Finding> {
 }
 
 /// Reports the first member that another cluster contacts during the observation. A member redials its peers ten times
-/// per second, so the note lasts as long as the sender runs. `cluster-id-mismatch` takes precedence, because it names
+/// per second, so the finding lasts as long as the sender runs. `cluster-id-mismatch` takes precedence, because it names
 /// the address of the other cluster.
 pub(super) fn other_cluster(facts: &Facts<'_>) -> Vec<Finding> {
     let cluster = facts.cluster;
@@ -58,7 +58,7 @@ pub(super) fn other_cluster(facts: &Facts<'_>) -> Vec<Finding> {
     if cluster.members.iter().any(leads_to_other_cluster) {
         return Vec::new();
     }
-    let note = |member: &Member| {
+    let finding = |member: &Member| {
         let condition = Condition::ContactedByOtherCluster;
         let rejected = member.probe.growth("etched_other_cluster_requests_total", ALL);
         (rejected > 0.0).then(|| {
@@ -73,7 +73,7 @@ pub(super) fn other_cluster(facts: &Facts<'_>) -> Vec<Finding> {
                 .advise(advice, facts.log_command(Some(member)))
         })
     };
-    cluster.responding().find_map(note).into_iter().collect()
+    cluster.responding().find_map(finding).into_iter().collect()
 }
 
 /// Whether all links between these members work.

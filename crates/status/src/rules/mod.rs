@@ -44,7 +44,7 @@ pub fn diagnose(cluster: &Cluster) -> Report {
     let is_settled = !all.iter().any(Finding::blocks_restarts)
         && takes_writes == Some(true)
         && facts.members(|state| state != State::Serving).is_empty()
-        && !facts.states.iter().any(|(member, state)| awaits_metrics(member, *state));
+        && !cluster.members.iter().any(awaits_metrics);
     all.sort_by_key(|finding| finding.severity);
     let (notes, findings): (Vec<_>, Vec<_>) =
         all.into_iter().partition(|finding| finding.severity == Severity::Note);
@@ -76,8 +76,8 @@ pub fn diagnose(cluster: &Cluster) -> Report {
 }
 
 /// Whether a later observation may still get the member's metrics. It will not if another server answers at their URL.
-fn awaits_metrics(member: &Member, state: State<'_>) -> bool {
-    unseen::lacks_metrics(member, state) && !member.probe.is_balanced
+fn awaits_metrics(member: &Member) -> bool {
+    unseen::lacks_metrics(member) && !member.probe.is_balanced
 }
 
 /// Whether the cluster shows no sign of a fault, so that the observation can end early.

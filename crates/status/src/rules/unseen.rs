@@ -60,28 +60,12 @@ pub(super) fn list(facts: &Facts<'_>) -> Vec<Unseen> {
         ),
     ];
     let essential = essential.into_iter().map(|text| Unseen { text, is_essential: true });
-    essential.chain(without_metrics(facts)).chain(optional.into_iter().flatten()).collect()
-}
-
-/// Whether the member is serving on a port that deliberately provides no metrics, as with `--listen-client-http-urls`.
-fn serves_only_grpc(member: &Member, state: State<'_>) -> bool {
-    state == State::Serving && member.probe.scrape().is_none() && member.probe.rejects_scrapes
+    essential.chain(optional.into_iter().flatten()).collect()
 }
 
 /// Whether the member should provide metrics, but has not. The conditions that it exports are then unknown.
-pub(super) fn lacks_metrics(member: &Member, state: State<'_>) -> bool {
-    member.probe.scrape().is_none() && !member.probe.is_proxy() && !serves_only_grpc(member, state)
-}
-
-fn without_metrics(facts: &Facts<'_>) -> Option<Unseen> {
-    let states = facts.states.iter().filter(|(member, state)| serves_only_grpc(member, *state));
-    let members: Vec<_> = states.map(|(member, _)| *member).collect();
-    let text = format!(
-        "The crashes, settings, files, disk, links and certificates of {}: the client URL serves no metrics. To check \
-         them, add a URL from --listen-client-http-urls or --listen-metrics-urls to --endpoints.",
-        names(&members)
-    );
-    (!members.is_empty()).then_some(Unseen { text, is_essential: false })
+pub(super) fn lacks_metrics(member: &Member) -> bool {
+    member.probe.scrape().is_none() && !member.probe.is_proxy()
 }
 
 fn missing(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<String> {
@@ -105,7 +89,7 @@ fn missing(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<Strin
             "The status and alarms of {name}: {}.",
             probe.refusal().unwrap_or("no response in time")
         ))
-    } else if lacks_metrics(member, state) {
+    } else if lacks_metrics(member) {
         let reason = probe.scrape_error.as_deref().unwrap_or("no response in time");
         Some(format!(
             "The disk, links and certificates of {name}: {} returned no metrics ({reason}). If the member uses \

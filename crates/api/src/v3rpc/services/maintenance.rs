@@ -1,7 +1,7 @@
 //! `etcdserverpb.Maintenance`, except for Snapshot.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use etched_apply::error::Error;
@@ -13,14 +13,11 @@ use etched_member::cluster::downgrade;
 use etched_member::cluster::leader::rights;
 use etched_member::peers;
 use etched_member::repair::corruption::hash_with_permit;
-use etched_member::state::clock;
 use etched_member::state::member::MemberState;
 use etched_member::store::flush::defragment;
-use etched_metrics::Metrics;
 use etched_net::origin::CallContext;
 use etched_proto::MemberId;
 use etched_proto::etcdserverpb as pb;
-use http::HeaderMap;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
@@ -48,15 +45,6 @@ pub(crate) async fn require_root(
 ) -> Result<(), Error> {
     let check = || member.authorizer.authorize(credentials, Action::Admin).map(drop);
     rights::check_current(member, credentials, member.authorizer.catch_up_if_quorum(), check).await
-}
-
-/// Adds a header to a `Status` response while a WAL write hangs. A single-member cluster still serves reads in that
-/// state, so the header is the only way for `etchedutl status` to detect the hang on a port that serves no metrics.
-pub(in crate::v3rpc) fn report_hanging_write(metrics: &Metrics, headers: &mut HeaderMap) {
-    let pending = metrics.wal_latency.write_pending(clock::now());
-    if pending >= Duration::from_secs(1) {
-        headers.insert("etched-wal-write-pending-ms", (pending.as_millis() as u64).into());
-    }
 }
 
 #[tonic::async_trait]
