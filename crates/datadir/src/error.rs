@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use etched_apply::fatal::Fatal;
 use etched_cluster::state::BadRow;
 use etched_cluster::version::ClusterIsNewer;
+use etched_system::shell_quote;
 
 use crate::import::ImportError;
 use crate::takeover::error::{TakeOverError, TwoLogs};
@@ -72,7 +73,7 @@ pub enum StartError {
     /// The data directory is empty, but a subdirectory contains a store.
     #[error(
         "there is no data in {}, but there is a database in {}: to use that database, start with --data-dir={}; to \
-         start with an empty database, create the directory {}", dir.display(), found.display(), found.display(), dir.join("member").display()
+         start with an empty database, create the directory {}", dir.display(), found.display(), shell_quote(found), dir.join("member").display()
     )]
     DataBelow {
         /// The data directory.

@@ -15,6 +15,7 @@ use crate::help::{ETCD_VERSION, ETCHED_VERSION};
 use crate::terminal::print_err;
 use etched_cli::urls::{Url, join};
 use etched_config::settings::Settings;
+use etched_system::shell_quote;
 
 /// The log message that signals readiness in both etcd and etched. Scripts rely on it too.
 const READY: &str = "ready to serve client requests";
@@ -123,5 +124,5 @@ pub fn text(settings: &Settings) -> String {
 /// Builds an example etcdctl command. It always passes `--endpoints`, because `ETCDCTL_ENDPOINTS` may point to another
 /// cluster.
 fn example_command(url: &Url) -> String {
-    format!("etcdctl --endpoints={} put greeting hello", url.as_str())
+    format!("etcdctl --endpoints={} put greeting hello", shell_quote(&url.as_str()))
 }

@@ -35,8 +35,9 @@ pub(crate) fn warn_if_peer_urls_differ(member: &MemberState) {
         "stored-peer-urls" = stored.join(","),
         "what-to-do" = format!(
             "while the cluster has a quorum, run ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member update {id:x} \
-             --peer-urls {advertised}. If the addresses of most members have changed, make a new cluster from \
-             their data with etchedutl recover"
+             --peer-urls {}. If the addresses of most members have changed, make a new cluster from \
+             their data with etchedutl recover",
+            etched_system::shell_quote(&advertised)
         ),
         "the peer URLs in the flags are ignored; other members use the stored ones"
     );
@@ -72,12 +73,13 @@ pub(crate) fn refuse_without_peers(config: &Config) -> Result<(), StartError> {
         return Err(StartError::LogMissing { dir: paths.wal });
     }
     Err(StartError::Bootstrap(format!(
-        "the data of this server is missing: there is no data in {0}, --initial-cluster-state is existing, and \
+        "the data of this server is missing: there is no data in {}, --initial-cluster-state is existing, and \
          --initial-cluster names no other member to join. Check --data-dir, and that its volume is mounted. If the \
-         data is lost, run etchedutl snapshot restore FILE --data-dir {0} as the server's user and with its --name, \
+         data is lost, run etchedutl snapshot restore FILE --data-dir {} as the server's user and with its --name, \
          --initial-cluster, --initial-advertise-peer-urls and --wal-dir, or start an empty server with \
          --initial-cluster-state new",
-        config.data_dir.display()
+        config.data_dir.display(),
+        etched_system::shell_quote(&config.data_dir)
     )))
 }
 

@@ -32,8 +32,9 @@ mod tests;
 pub mod text;
 
 pub use cluster::{Cluster, Member};
+pub use etched_system::shell_quote;
 pub use observer::Observer;
 pub use report::{Finding, Health, Report, Row, Severity, Unseen};
 pub use rules::diagnose;
 pub use scrape::{Sample, Scrape};
-pub use shell::{Shell, shell_quote};
+pub use shell::Shell;

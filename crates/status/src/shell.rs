@@ -2,10 +2,10 @@
 //!
 //! Options are passed as variables before the command, because etcdctl rejects a flag whose variable is also set.
 
-use std::ffi::OsStr;
 use std::path::{Path, absolute};
 
 use etched_client::{ClientConfig, Timeouts};
+use etched_system::shell_quote;
 
 /// The connection options of an observation, excluding the endpoints and the password.
 #[derive(Debug, Clone, Default)]
@@ -54,17 +54,6 @@ impl Shell {
     }
 }
 
-/// Quotes `text` as one POSIX shell word. Line breaks and other control characters are preserved.
-pub fn shell_quote(text: &impl AsRef<OsStr>) -> String {
-    let text = text.as_ref().to_string_lossy();
-    let is_plain =
-        |character: char| character.is_ascii_alphanumeric() || "/._-:,@".contains(character);
-    if !text.is_empty() && text.chars().all(is_plain) {
-        return text.into_owned();
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
-}
-
 /// Replaces control characters, because a terminal interprets them even inside quotes.
 fn mask_controls(text: &str) -> String {
     text.replace(char::is_control, "?")
@@ -73,14 +62,6 @@ fn mask_controls(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_words_with_special_characters_are_quoted() {
-        assert_eq!(shell_quote(&"https://a:1,https://b:2"), "https://a:1,https://b:2");
-        assert_eq!(shell_quote(&""), "''");
-        assert_eq!(shell_quote(&"a b\n$c"), "'a b\n$c'");
-        assert_eq!(shell_quote(&"it's"), r"'it'\''s'");
-    }
 
     #[test]
     fn suggested_commands_contain_no_control_characters() {

@@ -29,7 +29,7 @@ locate() {
     [ "$data" != /var/lib/etched ] || [ -e $data ] || install -d -m 700 -o etched -g etched $data
     for path in "$data" ${log:+"$log"}; do
         case $path in /*) ;; *) fail "$path is not an absolute path." ;; esac
-        [ -d "$path" ] || fail "the directory $path does not exist. Mount its volume, or run: install -d -m 700 -o etched -g etched $path"
+        [ -d "$path" ] || fail "the directory $path does not exist. Mount its volume, or run: install -d -m 700 -o etched -g etched '$path'"
     done
 }
 

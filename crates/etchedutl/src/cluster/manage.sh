@@ -3,9 +3,14 @@
 # `etchedutl cluster` writes this file again, so do not edit it.
 set -eu
 
+quote() { for word; do printf "'%s' " "$(printf %s "$word" | sed "s/'/'\\\\''/g")"; done; }
+# Quotes a word of a suggested command, if a shell would change it.
+suggest() { case $1 in *[!A-Za-z0-9/._:,@-]*) quote "$1" | sed '$s/ $//' ;; *) printf %s "$1" ;; esac; }
+self=$(suggest "$0")
+
 usage() {
     cat >&2 <<END
-Usage: sh $0 PROCEDURE
+Usage: sh $self PROCEDURE
   start                        install the files, and start all members (a new, empty cluster if all were wiped)
   install                      install changed files, without a restart
   restart                      restart one member at a time
@@ -82,8 +87,6 @@ first_host() { echo "${1#*=}" | cut -d , -f 1 | tr -d '[]' | tr '[:upper:]' '[:l
 
 # Their machines.
 
-quote() { for word; do printf "'%s' " "$(printf %s "$word" | sed "s/'/'\\\\''/g")"; done; }
-
 remote() {
     if [ "${ETCHED_SSH:-}" = local ]; then sh -c "$2"; else ${ETCHED_SSH:-ssh -o ConnectTimeout=20} "root@$1" "$2"; fi
 }
@@ -127,7 +130,7 @@ check_known_members() {
     for other in $(echo "$cluster" | tr , '\n' | cut -d = -f 1); do
         is_member "$other" || was_member "$other" ||
             fail "the settings of $1 list the member $other, which is missing from this cluster directory. Use an up-to-date copy.
-If it is lost, disable the unit of $other, and run: etchedutl cluster add-member $other=HOST --dir $dir"
+If it is lost, disable the unit of $other, and run: etchedutl cluster add-member $other=HOST --dir $(suggest "$dir")"
     done
 }
 
@@ -153,7 +156,7 @@ install_each() {
 update_others() {
     cluster_tool init --finish
     install_each $(others "$1")
-    [ -z "$failed_members" ] || echo "Warning: these members still have their old settings:$failed_members. Later, run: sh $0 install" >&2
+    [ -z "$failed_members" ] || echo "Warning: these members still have their old settings:$failed_members. Later, run: sh $self install" >&2
 }
 
 # The running cluster.
@@ -195,7 +198,7 @@ status() {
         status_code=$?
         if has_only_nospace_alarm; then
             report="$report
-Warning: the NOSPACE alarm is still active. After you have freed space, run: (. '$dir/admin/etcdctl.env' && etcdctl alarm disarm)"
+Warning: the NOSPACE alarm is still active. After you have freed space, run: (. $(suggest "$dir/admin/etcdctl.env") && etcdctl alarm disarm)"
             break
         fi
         # Other exit codes mean that the command could not observe the cluster.
@@ -260,7 +263,7 @@ finish_init() {
     is_first_start || return 0
     cluster_tool init --finish
     install_each $(members) >/dev/null
-    [ -z "$failed_members" ] || fail "these members still have the settings for a first start:$failed_members. Run: sh $0 install"
+    [ -z "$failed_members" ] || fail "these members still have the settings for a first start:$failed_members. Run: sh $self install"
 }
 
 # all_pass CHECK: whether the cluster directory knows all machines, and each passes this step. If not, sets $reason.
@@ -338,7 +341,7 @@ add() {
     read_list "$(members)"
     for other in $(others "$name"); do
         [ -n "$(lookup 3 "$other" 1)$(lookup 4 "$(peer_url "$other")" 1)" ] ||
-            fail "$other is in the cluster directory, but not in the cluster. First run: sh $0 remove $other"
+            fail "$other is in the cluster directory, but not in the cluster. First run: sh $self remove $other"
     done
     await $(others "$name")
     is_new=

@@ -213,7 +213,7 @@ fn etcdctl(directory: &ClusterDir, arguments: &str) -> String {
 fn add_member(mut directory: ClusterDir, member: Member) -> Result<String, Failure> {
     directory.plan.members.push(Member { joins: true, ..member.clone() });
     directory.save(|name| name == member.name)?;
-    let url = member.url(directory.plan.peer_port);
+    let url = shell_quote(&member.url(directory.plan.peer_port));
     let start = start_command(&directory, &member);
     let add =
         etcdctl(&directory, &format!("member add {} --learner --peer-urls {url}", member.name));
@@ -225,7 +225,7 @@ fn move_member(mut directory: ClusterDir, moved_member: &Member) -> Result<Strin
     let unknown = || Failure::BadArguments(format!("there is no member {:?}", moved_member.name));
     member.ok_or_else(unknown)?.hosts.clone_from(&moved_member.hosts);
     directory.save(|name| name == moved_member.name)?;
-    let url = moved_member.url(directory.plan.peer_port);
+    let url = shell_quote(&moved_member.url(directory.plan.peer_port));
     let start = start_command(&directory, moved_member);
     let update = etcdctl(&directory, &format!("member update ID --peer-urls {url}"));
     Ok(format!("Stop the member, and then run:\n  {update}\n{start}"))

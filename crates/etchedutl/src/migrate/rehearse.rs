@@ -11,6 +11,7 @@ use etched_cli::flags;
 use etched_config::review::{Directory, MemberSettings, Review};
 use etched_migrate::Release;
 use etched_recover::rehearsal::{Differences, Inconclusive, Rehearsal, RehearsalReport, rehearse};
+use etched_system::shell_quote;
 use serde_json::{Value, json};
 
 use super::settings;
@@ -167,10 +168,10 @@ impl Report {
             return Vec::new();
         };
         let dir = self.member().and_then(|member| member.data_dir.as_ref());
-        let dir = dir.map_or("DATA_DIR".into(), |dir| dir.to_string_lossy());
+        let dir = dir.map_or_else(|| "DATA_DIR".to_owned(), shell_quote);
         let dir = match self.member().and_then(|member| member.wal_dir.as_ref()) {
-            Some(wal) => format!("{dir} --wal-dir {}", wal.display()),
-            None => dir.into_owned(),
+            Some(wal) => format!("{dir} --wal-dir {}", shell_quote(wal)),
+            None => dir,
         };
         let to = report.release;
         let (stop, gates) = match report.members {
@@ -202,7 +203,7 @@ impl Report {
         };
         let settings = match self.settings.as_str() {
             "" => String::new(),
-            file => format!(" --settings {file}"),
+            file => format!(" --settings {}", shell_quote(&file)),
         };
         vec![
             format!(

@@ -9,6 +9,7 @@ use etched_backup::{Backup, Error, KeyRange, Repository, Span, Timeline, block_o
 use etched_cli::cobra::ParsedArguments;
 use etched_cli::flags;
 use etched_recover::Directory;
+use etched_system::shell_quote;
 use jiff::Timestamp;
 use serde::Serialize;
 
@@ -111,15 +112,16 @@ impl NewestBackup {
         let Self { place, revision, time, is_newer, directory: (dir, directory_revision), .. } =
             self;
         let dir = dir.display();
+        let from = shell_quote(place);
         match is_newer {
             true => format!(
                 "the backup is newer: {place} has revision {revision} of {time}, which is not in {dir}: restore it with \
-                 \"etchedutl backup restore --from {place}\""
+                 \"etchedutl backup restore --from {from}\""
             ),
             false if self.has_other_timelines => format!(
                 "the backup may be newer: {place} ends with revision {revision} of {time}, and {dir} has revision \
                  {directory_revision}, but the cluster was restored or replaced at some time, and {dir} may be from before \
-                 that; \"etchedutl backup list --from {place}\" shows the timelines"
+                 that; \"etchedutl backup list --from {from}\" shows the timelines"
             ),
             false => format!(
                 "the backup is not newer: {place} ends with revision {revision} of {time}, and {dir} has revision {directory_revision}"

@@ -7,6 +7,7 @@ use etched_datadir::error::StartError;
 use etched_datadir::paths::Paths;
 use etched_datadir::takeover::error::TakeOverError;
 use etched_storage::Error as StorageError;
+use etched_system::shell_quote;
 use etched_wal::disk::Disk;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -133,8 +134,8 @@ impl Damage {
     /// Returns the exit message for a member that will not be repaired. `member` is its id, if known.
     pub fn with_advice(&self, config: &Config, has_peers: bool, member: Option<u64>) -> String {
         let reason = &self.reason;
-        let dir = config.data_dir.display();
-        let wal_dir = config.wal_dir.as_deref().map(Path::display);
+        let dir = shell_quote(&config.data_dir);
+        let wal_dir = config.wal_dir.as_ref().map(shell_quote);
         if !has_peers {
             // `Member` also covers the loss of both the WAL and the database, so this advice is conditional.
             let salvage = match self.kind {
@@ -163,8 +164,8 @@ impl Damage {
             _ => "",
         };
         let id = member.map_or_else(|| "ID".to_owned(), |id| format!("{id:x}"));
-        let name = &config.name;
-        let urls = config.advertise_peer_urls.join(",");
+        let name = shell_quote(&config.name);
+        let urls = shell_quote(&config.advertise_peer_urls.join(","));
         let wal = and_wal_dir(config);
         format!(
             "{reason}. If the other members cannot form a quorum without this one, stop them, and run etchedutl \
@@ -177,7 +178,7 @@ impl Damage {
 
 /// The words to add wherever advice tells the operator to discard the data directory. Empty without `--wal-dir`.
 pub(crate) fn and_wal_dir(config: &Config) -> String {
-    config.wal_dir.as_ref().map_or_else(String::new, |wal| format!(" and {}", wal.display()))
+    config.wal_dir.as_ref().map_or_else(String::new, |wal| format!(" and {}", shell_quote(wal)))
 }
 
 fn is_bad_sector(error: &TakeOverError, store: &Path) -> bool {

@@ -49,7 +49,7 @@ pub enum Refusal {
     TooManyLearners,
     #[error(
         "an operator has removed the member at {0}. To let it join again, run ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl \
-         member add NAME --learner --peer-urls {0}"
+         member add NAME --learner --peer-urls {urls}", urls = etched_system::shell_quote(.0)
     )]
     RemovedByOperator(String),
     #[error(

@@ -27,7 +27,7 @@ pub(super) fn step<D: Disk>(
              database. If this one is right, stop all members, and run etchedutl recover on {}. To compare again, \
              delete {} and restart",
             state.files.paths.store.display(),
-            config.data_dir.display(),
+            etched_system::shell_quote(&config.data_dir),
             state.files.paths.member.join(OUTVOTED).display()
         );
         return Ok(Step::Wait(Wait {

@@ -10,6 +10,7 @@ use etched_datadir::error::StartError;
 use etched_datadir::load::OpenedFile;
 use etched_datadir::paths::Paths;
 use etched_storage::Options;
+use etched_system::shell_quote;
 use etched_wal::disk::{Disk, OpenMode};
 
 use super::endpoints::StandbyEndpoints;
@@ -96,7 +97,7 @@ impl Step {
     pub(super) fn wait_on_fork(config: &Config, survey: &Survey, local_state: &str) -> Self {
         let cause = DataFault::OtherHistory { history: LogHistory::default(), others: Vec::new() }
             .to_string();
-        let dir = config.data_dir.display();
+        let dir = shell_quote(&config.data_dir);
         let wal = and_wal_dir(config);
         let prerequisite =
             if survey.has_quorum() { "" } else { "start them until they have a quorum, and " };
@@ -321,9 +322,10 @@ fn refuse_misplaced_data<D: Disk>(
         .find(|wal_dir| etched_wal::exists(disk, wal_dir).unwrap_or(false))
     {
         Some(wal_dir) => Err(StartError::Bootstrap(format!(
-            "there is no write-ahead log in {}, but this member has one in {1}: start it with --wal-dir {1}",
+            "there is no write-ahead log in {}, but this member has one in {}: start it with --wal-dir {}",
             files.paths.wal.display(),
-            wal_dir.display()
+            wal_dir.display(),
+            shell_quote(&wal_dir)
         ))),
         None => Ok(()),
     }

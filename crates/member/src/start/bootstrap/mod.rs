@@ -379,7 +379,7 @@ impl<D: Disk> OpenLog<D> {
                 "--force-new-cluster cannot be used, because the member has been permanently removed from the cluster. \
                  To make a new cluster from its data, run etchedutl recover {} --apply --data-dir NEW-DIRECTORY, with \
                  the name and URLs of the new member",
-                config.data_dir.display()
+                etched_system::shell_quote(&config.data_dir)
             )));
         }
         let InitialState { hard_state, entries, .. } = &mut self.start;
