@@ -73,9 +73,9 @@ impl Offline {
         let (storage, state) = self.open(&store, Storage::open)?;
         let records = storage.view().counts().records;
         progress.set(0, records);
-        let mut copy = storage.begin_defragment()?;
         let registered = Unfinished::new(&store.with_added_extension("new"), Removal::Whole)
             .map_err(|source| StartError::Io { action: "handle signals".to_owned(), source })?;
+        let mut copy = storage.begin_defragment()?;
         while copy.step_quickly()? {
             progress.set(copy.records(), records);
         }
