@@ -122,6 +122,10 @@ func TestGeneratedCommandLinesConfigureTheServerLikeEtcd(t *testing.T) {
 			for _, flag := range command.Flags {
 				value := fmt.Sprint(settings[flag.Name])
 				if defaultValue, isLogged := defaults[flag.Name]; isLogged && value != fmt.Sprint(defaultValue) {
+					// etched does not log the value of a token.
+					if strings.HasSuffix(flag.Name, "-token") && value != "" {
+						value = "***"
+					}
 					effect += " " + flag.Name + "=" + value
 				}
 			}

@@ -68,6 +68,10 @@ impl InitialCluster {
     /// # Errors
     /// [`UrlError`] for the first invalid URL.
     pub fn parse(text: &str) -> Result<Self, UrlError> {
+        crate::urls::with_safe_error(text, Self::parse_pairs)
+    }
+
+    fn parse_pairs(text: &str) -> Result<Self, UrlError> {
         let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
         for item in text.split(',').filter(|item| !item.is_empty()) {
             let (name, url) = item.split_once('=').unwrap_or((item, ""));

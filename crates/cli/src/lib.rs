@@ -6,5 +6,6 @@ pub mod completion;
 pub mod go_values;
 pub mod initial_cluster;
 pub mod manual;
+pub mod secrets;
 pub mod spelling;
 pub mod urls;

@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use crate::go_values::quote;
+use crate::secrets::hide_credentials;
 
 /// A URL that a server can listen on or advertise.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -50,6 +51,10 @@ impl Url {
     /// # Errors
     /// [`UrlError`] if etcd would reject the URL.
     pub fn parse(text: &str) -> Result<Self, UrlError> {
+        with_safe_error(text, Self::parse_one)
+    }
+
+    fn parse_one(text: &str) -> Result<Self, UrlError> {
         let text = text.trim();
         let parts =
             split(text).map_err(|reason| UrlError(format!("parse {}: {reason}", quote(text))))?;
@@ -81,7 +86,8 @@ impl Url {
     /// # Errors
     /// [`UrlError`] for the first invalid URL.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, UrlError> {
-        let mut urls = text.split(',').map(Self::parse).collect::<Result<Vec<_>, _>>()?;
+        let mut urls: Vec<_> =
+            with_safe_error(text, |text| text.split(',').map(Self::parse_one).collect())?;
         urls.sort();
         urls.dedup();
         Ok(urls)
@@ -149,6 +155,18 @@ impl Scheme {
     pub fn is_tls(self) -> bool {
         matches!(self, Self::Https | Self::Unixs)
     }
+}
+
+/// Calls `parse`, and keeps credentials out of its error. The parser would quote a part of a malformed password.
+pub(crate) fn with_safe_error<T>(
+    text: &str,
+    parse: impl Fn(&str) -> Result<T, UrlError>,
+) -> Result<T, UrlError> {
+    parse(text).map_err(|_| {
+        let shown = hide_credentials(text);
+        let invalid = || UrlError(format!("parse {}: net/url: invalid userinfo", quote(&shown)));
+        parse(&shown).err().unwrap_or_else(invalid)
+    })
 }
 
 /// Joins the URLs with commas.

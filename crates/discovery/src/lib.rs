@@ -73,7 +73,6 @@ pub async fn join(
     let discovered = registration.join(&contents.join(",")).await.map_err(|refused| {
         let error = StartError::Discovery { reason: refused.to_string() };
         tracing::warn!(
-            "discovery-token" = token,
             error = %error,
             "failed to bootstrap; discovery token was already used"
         );
@@ -115,6 +114,11 @@ impl RegistryKeys {
     }
 }
 
+/// Returns the part of a key that may be logged. The rest contains the token.
+fn last_part(key: &str) -> &str {
+    key.rsplit('/').next().unwrap_or_default()
+}
+
 /// Normalizes a path like Go's `path.Clean`. etcd applies this to the token.
 fn clean_path(path: &str) -> String {
     let mut parts = Vec::new();
@@ -151,11 +155,11 @@ impl Members {
             }
             if !contents.contains('=') {
                 let reason = "invalid peer info returned from discovery service";
-                tracing::warn!("memberKey" = key, "memberInfo" = contents, "{reason}");
+                tracing::warn!("memberKey" = last_part(&key), "memberInfo" = contents, "{reason}");
                 continue;
             }
             tracing::info!(
-                "memberKey" = key,
+                "memberKey" = last_part(&key),
                 "memberInfo" = contents,
                 "found peer from discovery service"
             );
@@ -195,7 +199,7 @@ impl<S: DiscoveryService> Registration<S> {
         let was_registered = before.0.iter().any(|member| member.key == self.keys.own_key);
         while let Err(error) = self.service.put(&self.keys.own_key, contents).await {
             tracing::warn!(
-                "memberKey" = self.keys.own_key,
+                "memberKey" = last_part(&self.keys.own_key),
                 error = %error,
                 "failed to register members itself to the discovery service"
             );
@@ -203,7 +207,7 @@ impl<S: DiscoveryService> Registration<S> {
         }
         self.retries = 0;
         tracing::info!(
-            "memberKey" = self.keys.own_key,
+            "memberKey" = last_part(&self.keys.own_key),
             "memberInfo" = contents,
             "register member itself successfully"
         );
@@ -252,7 +256,7 @@ impl<S: DiscoveryService> Registration<S> {
                     return pairs;
                 }
                 Err(error) => {
-                    tracing::warn!(key, error = %error, "failed to read from discovery service");
+                    tracing::warn!(key = last_part(&key), error = %error, "failed to read from discovery service");
                     self.back_off(step).await;
                 }
             }

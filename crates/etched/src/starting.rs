@@ -11,6 +11,7 @@ use tracing::info;
 
 use crate::help::{ETCD_VERSION, ETCHED_VERSION, GIT_SHA, GO_VERSION, platform};
 use etched_cli::go_values::GoDuration;
+use etched_cli::secrets::HIDDEN;
 use etched_cli::urls::Url;
 use etched_config::flags::{self, Group};
 use etched_config::settings::Settings;
@@ -135,7 +136,7 @@ impl Fields {
         let quota = settings.config.quota_bytes;
         self.add("initial-cluster", if_new_member(&settings.initial_cluster));
         self.flags(values, ["initial-cluster-state"]);
-        self.add("initial-cluster-token", if_new_member(values.text("initial-cluster-token")));
+        self.add("initial-cluster-token", if_new_member(token(values, "initial-cluster-token")));
         self.add(
             "quota-backend-bytes",
             quota.map_or(-1, |quota| i64::try_from(quota).unwrap_or(i64::MAX)),
@@ -160,7 +161,7 @@ impl Fields {
         );
         self.add("auto-compaction-retention", &retention);
         self.add("auto-compaction-interval", &retention);
-        self.flags(values, ["discovery-token"]);
+        self.add("discovery-token", token(values, "discovery-token"));
         self.add("discovery-endpoints", values.texts("discovery-endpoints").join(","));
         self.flags(
             values,
@@ -193,6 +194,11 @@ impl Fields {
             }
         }
     }
+}
+
+/// Returns a token for the log. Only the default is no secret.
+fn token<'v>(values: &'v Values, name: &str) -> &'v str {
+    if values.changed().any(|(flag, _)| flag.name == name) { HIDDEN } else { values.text(name) }
 }
 
 fn texts(urls: &[Url]) -> Vec<&str> {

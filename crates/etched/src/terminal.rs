@@ -9,6 +9,7 @@ use std::io::{IsTerminal, Write as _, stderr, stdout};
 
 use etched_server::has_window;
 
+use etched_cli::secrets::hide_credentials;
 use etched_logging::Format;
 
 /// Whether a person at a terminal reads stderr.
@@ -24,9 +25,9 @@ pub(crate) fn default_format() -> Format {
     if is_interactive() { Format::Console } else { Format::Json }
 }
 
-/// Prints to stderr, ignoring errors such as a closed stream.
+/// Prints to stderr without the credentials of URLs, ignoring errors such as a closed stream.
 pub(crate) fn print_err(text: &str) {
-    let _ = stderr().write_all(text.as_bytes());
+    let _ = stderr().write_all(hide_credentials(text).as_bytes());
 }
 
 /// Prints to stdout, ignoring errors such as a broken pipe (`| head`).

@@ -27,8 +27,7 @@ impl AuditOptions {
             // Do not rotate anything but a regular file: a pipe, a device or a symbolic link must not be renamed.
             let is_special = matches!(output, Output::File(path)
                 if path.symlink_metadata().is_ok_and(|metadata| !metadata.is_file()));
-            // The records contain key names, so the file is as private as the database.
-            Sink::open(output, (!is_special).then_some(self.rotation), 0o600)
+            Sink::open(output, (!is_special).then_some(self.rotation))
         };
         Ok(Sinks(self.outputs.iter().map(open).collect::<Result<_, _>>()?))
     }

@@ -8,6 +8,7 @@ use tracing::{Event, Metadata};
 
 use super::{Format, Level};
 use etched_cli::go_values::with_go_error_texts;
+use etched_cli::secrets::hide_credentials;
 
 /// The message and level of an event, which are needed to decide whether to encode it.
 #[derive(Default)]
@@ -67,7 +68,7 @@ pub(super) fn line(
         Format::Console if fields.text.is_empty() => line.push('\n'),
         Format::Console => line.extend(["\t{", &fields.text, "}\n"]),
     }
-    line
+    hide_credentials(&line).into_owned()
 }
 
 /// Returns the warning that reports the number of dropped lines.

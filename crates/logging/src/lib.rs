@@ -10,6 +10,7 @@
 //! - An explicit target (`target: "raft"`) becomes `logger`.
 //! - `caller` is the source file with its parent directory (`server/listen.rs:12`).
 //! - A debug-formatted list of strings becomes a JSON array.
+//! - The credentials of URLs are hidden, wherever they appear.
 //! - An event can pass any number of additional fields, already encoded as JSON, in a field named `fields`. This is
 //!   needed because a tracing event has at most 32 fields.
 //!

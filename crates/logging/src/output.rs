@@ -95,20 +95,16 @@ pub(super) enum Sink {
 }
 
 impl Sink {
-    /// Opens an output. A new file gets `mode` minus the umask, and an existing file keeps its mode.
-    pub(super) fn open(
-        output: &Output,
-        rotation: Option<Rotation>,
-        mode: u32,
-    ) -> Result<Self, OutputError> {
+    /// Opens an output. An existing file keeps its mode.
+    pub(super) fn open(output: &Output, rotation: Option<Rotation>) -> Result<Self, OutputError> {
         match (output, rotation) {
             (Output::Stderr, _) => Ok(Self::Stderr),
             (Output::Stdout, _) => Ok(Self::Stdout),
             (Output::Journal, _) => Journal::open().map(Self::Journal).map_err(OutputError),
             (Output::File(path), None) => {
-                append_to(path, mode).map(Self::File).map_err(|error| sink_error(path, &error))
+                append_to(path).map(Self::File).map_err(|error| sink_error(path, &error))
             }
-            (Output::File(path), Some(rotation)) => RotatingFile::open(path, rotation, mode)
+            (Output::File(path), Some(rotation)) => RotatingFile::open(path, rotation)
                 .map(Self::Rotating)
                 .map_err(|error| sink_error(path, &error)),
         }

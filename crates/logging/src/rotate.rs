@@ -25,6 +25,9 @@ use serde_json::{Map, Value};
 /// The timestamp format in the names of rotated files.
 const BACKUP_TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S.%3f";
 
+/// The mode of a new file. Logs contain key names, so they are as private as the database.
+const MODE: u32 = 0o600;
+
 /// When the log file is rotated, and which old files are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rotation {
@@ -106,13 +109,13 @@ pub(super) struct RotatingFile {
 }
 
 impl RotatingFile {
-    pub(super) fn open(path: &Path, rotation: Rotation, mode: u32) -> io::Result<Self> {
+    pub(super) fn open(path: &Path, rotation: Rotation) -> io::Result<Self> {
         if let Some(directory) = path.parent() {
             fs::create_dir_all(directory)?;
         }
-        let file = append_to(path, mode)?;
+        let file = append_to(path)?;
         let size = file.metadata()?.len();
-        let backups = RotatedFiles { path: path.to_owned(), rotation, mode };
+        let backups = RotatedFiles { path: path.to_owned(), rotation };
         Ok(Self { backups, file, size, compressing: None })
     }
 
@@ -133,7 +136,7 @@ impl RotatingFile {
             renamed => renamed?,
         }
         let recreated = old.and_then(|old| create_like(path, &old));
-        self.file = recreated.or_else(|_| append_to(path, self.backups.mode))?;
+        self.file = recreated.or_else(|_| append_to(path))?;
         self.size = 0;
         self.backups.remove_old(now)?;
         // If the previous compression is still running, the new file is compressed after the next rotation.
@@ -159,9 +162,9 @@ impl Drop for RotatingFile {
     }
 }
 
-/// Opens a file for appending. If it does not exist, creates it with `mode`.
-pub(super) fn append_to(path: &Path, mode: u32) -> io::Result<File> {
-    OpenOptions::new().append(true).create(true).mode(mode).open(path)
+/// Opens a file for appending. If it does not exist, creates it with [`MODE`].
+pub(super) fn append_to(path: &Path) -> io::Result<File> {
+    OpenOptions::new().append(true).create(true).mode(MODE).open(path)
 }
 
 /// Creates a file with the mode, owner and group of `old`. If this fails, the caller creates a file with default
@@ -171,7 +174,7 @@ fn create_like(path: &Path, old: &Metadata) -> io::Result<File> {
         return Err(io::ErrorKind::InvalidInput.into());
     }
     // Keep the file private until its final mode is set.
-    let file = OpenOptions::new().append(true).create_new(true).mode(0o600).open(path)?;
+    let file = OpenOptions::new().append(true).create_new(true).mode(MODE).open(path)?;
     if let Err(error) = copy_access(old, &file) {
         fs::remove_file(path)?;
         return Err(error);
@@ -179,9 +182,8 @@ fn create_like(path: &Path, old: &Metadata) -> io::Result<File> {
     Ok(file)
 }
 
-/// Copies the owner, group and mode of `old` to `file`. Fails if a reader would lose access. A failure to copy the
-/// owner is therefore ignored if the old owner is root, and a failure to copy the group is ignored if the old group had
-/// no read permission.
+/// Copies the owner, group and mode of `old` to `file`. Fails if the owner or the group cannot be copied. That is
+/// ignored if the old owner is root, or if the old group had no read permission.
 fn copy_access(old: &Metadata, file: &File) -> io::Result<()> {
     let new = file.metadata()?;
     if new.gid() != old.gid()
@@ -190,7 +192,10 @@ fn copy_access(old: &Metadata, file: &File) -> io::Result<()> {
     {
         return Err(error);
     }
-    file.set_permissions(Permissions::from_mode(old.mode() & 0o777))?;
+    // Access for everyone was the default of earlier releases, so only a narrower mode is an operator's choice.
+    if old.mode() & 0o007 == 0 {
+        file.set_permissions(Permissions::from_mode(old.mode() & 0o777))?;
+    }
     if new.uid() != old.uid()
         && let Err(error) = fchown(file, Some(old.uid()), None)
         && old.uid() != 0
@@ -203,8 +208,6 @@ fn copy_access(old: &Metadata, file: &File) -> io::Result<()> {
 /// The set of rotated log files.
 #[derive(Clone)]
 struct RotatedFiles {
-    /// The mode of a new file that cannot inherit one.
-    mode: u32,
     path: PathBuf,
     rotation: Rotation,
 }
@@ -263,8 +266,8 @@ impl RotatedFiles {
             let target = path.with_added_extension("gz");
             // An interrupted compression may have left this file.
             let _ = fs::remove_file(&target);
-            let compressed = create_like(&target, &fs::metadata(&path)?)
-                .or_else(|_| append_to(&target, self.mode))?;
+            let compressed =
+                create_like(&target, &fs::metadata(&path)?).or_else(|_| append_to(&target))?;
             let mut encoder = GzEncoder::new(compressed, Compression::default());
             io::copy(&mut File::open(&path)?, &mut encoder)?;
             encoder.finish()?.sync_all()?;
@@ -313,7 +316,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("etched.log");
         let rotation = Rotation { max_backups: Some(2), ..SMALL };
-        let mut file = RotatingFile::open(&path, rotation, 0o666).unwrap();
+        let mut file = RotatingFile::open(&path, rotation).unwrap();
         file.write(b"12345678\n").unwrap();
         for second in [1, 2, 3] {
             file.rotate(SystemTime::UNIX_EPOCH + Duration::from_secs(second)).unwrap();
@@ -333,7 +336,7 @@ mod tests {
     fn line_that_would_exceed_the_size_limit_starts_a_new_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
-        let mut file = RotatingFile::open(&path, SMALL, 0o666).unwrap();
+        let mut file = RotatingFile::open(&path, SMALL).unwrap();
         for _ in 0..3 {
             file.write(b"1234\n").unwrap();
         }
@@ -362,7 +365,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("etched.log");
         let rotation = Rotation { max_backups: Some(2), compress: true, ..SMALL };
-        let mut file = RotatingFile::open(&path, rotation, 0o666).unwrap();
+        let mut file = RotatingFile::open(&path, rotation).unwrap();
         for second in [1, 2, 3] {
             file.write(format!("{second}\n").as_bytes()).unwrap();
             file.rotate(SystemTime::UNIX_EPOCH + Duration::from_secs(second)).unwrap();
@@ -378,23 +381,26 @@ mod tests {
     }
 
     #[test]
-    fn new_and_compressed_files_keep_mode_and_owner() {
-        for mode in [0o600, 0o664] {
+    fn new_and_compressed_files_keep_owner_and_mode_unless_everyone_has_access() {
+        for (mode, expected) in [(0o600, 0o600), (0o640, 0o640), (0o644, 0o600)] {
             let directory = tempfile::tempdir().unwrap();
             let path = directory.path().join("log");
-            let mut file =
-                RotatingFile::open(&path, Rotation { compress: true, ..SMALL }, 0o666).unwrap();
+            let mut file = RotatingFile::open(&path, Rotation { compress: true, ..SMALL }).unwrap();
+            assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
             fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
             // Only root can change the owner of a file.
             let _ = fchown(&file.file, Some(54321), Some(54322));
             let access = |name: &str| {
                 let metadata = fs::metadata(directory.path().join(name)).unwrap();
-                (metadata.mode(), metadata.uid(), metadata.gid())
+                (metadata.mode() & 0o777, metadata.uid(), metadata.gid())
             };
-            let before = access("log");
+            let (_, owner, group) = access("log");
             file.rotate(SystemTime::UNIX_EPOCH).unwrap();
             drop(file);
-            assert_eq!(["log", "log-1970-01-01T00-00-00.000.gz"].map(access), [before; 2]);
+            assert_eq!(
+                ["log", "log-1970-01-01T00-00-00.000.gz"].map(access),
+                [(expected, owner, group); 2]
+            );
         }
     }
 

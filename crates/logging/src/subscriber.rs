@@ -42,7 +42,7 @@ impl LogSubscriber {
     /// # Errors
     /// [`OutputError`] if an output cannot be opened.
     pub fn open(options: &Options) -> Result<Self, OutputError> {
-        let open = |output| Sink::open(output, options.rotation, 0o666);
+        let open = |output| Sink::open(output, options.rotation);
         let sinks = options.outputs.iter().map(open).collect::<Result<Vec<_>, _>>()?;
         let format = options.format;
         let report = move |lines| Line {

@@ -174,7 +174,7 @@ mod tests {
     fn to_pipe() -> Result<(Writer, io::PipeReader), OutputError> {
         let (reader, pipe) = io::pipe().expect("a pipe is created");
         let path = format!("/dev/fd/{}", pipe.as_raw_fd());
-        let sink = Sink::open(&Output::File(path.into()), None, 0o666)?;
+        let sink = Sink::open(&Output::File(path.into()), None)?;
         let report = |lost| line(format!("lost {lost}\n"));
         Ok((Writer::start(vec![sink], report).expect("the thread starts"), reader))
     }
@@ -226,8 +226,7 @@ mod tests {
     fn line_is_written_before_the_call_returns() {
         let directory = tempfile::tempdir().expect("a temporary directory is created");
         let path = directory.path().join("log");
-        let sink =
-            Sink::open(&Output::File(path.clone()), None, 0o666).expect("the log file opens");
+        let sink = Sink::open(&Output::File(path.clone()), None).expect("the log file opens");
         let writer = Writer::start(vec![sink], |_| line(String::new())).expect("the thread starts");
         for number in 1..=100 {
             writer.write(line("line\n".to_owned()));

@@ -8,6 +8,8 @@
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 
+pub mod browser;
+pub mod command_line;
 pub mod descriptors;
 pub mod gather_writes;
 pub mod grpc;

@@ -35,7 +35,7 @@ const PROFILES: [(&str, &str); 5] = [
 pub async fn serve(name: &str, query: Option<&str>) -> Response<Body> {
     match name {
         "" => index(),
-        "cmdline" => plain(std::env::args().collect::<Vec<_>>().join("\0")),
+        "cmdline" => plain(crate::command_line::shown().join("\0")),
         "goroutine" | "threadcreate" | "heap" | "profile" if !cfg!(target_os = "linux") => {
             text(StatusCode::NOT_IMPLEMENTED, format!("etched: the profile {name} needs Linux\n"))
         }

@@ -84,6 +84,7 @@ pub use {
     etched_migrate::copy,
     etched_migrate::plan::{Copied, CopyError, CopyPlan},
     etched_mvcc::KvHash,
+    etched_net::command_line::show_command_line,
     etched_system::has_window,
     etched_tls::{check_cipher_suites, self_signed},
     preflight::{

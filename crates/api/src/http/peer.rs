@@ -99,7 +99,15 @@ async fn route(
 }
 
 fn members(cluster: &SharedCluster, cluster_id: u64) -> Response<Body> {
-    let members: Vec<_> = cluster.read().members.values().cloned().collect();
+    let mut members: Vec<_> = cluster.read().members.values().cloned().collect();
+    // This page needs no login, and a joining member learns the client URLs from the raft log.
+    for url in members.iter_mut().flat_map(|member| &mut member.client_urls) {
+        if let Some((scheme @ ("http" | "https"), rest)) = url.split_once("://")
+            && let Some((_, address)) = rest.rsplit_once('@')
+        {
+            *url = format!("{scheme}://{address}");
+        }
+    }
     // A joining etcd exits on an empty list. It asks the next peer if the response is not JSON.
     if members.is_empty() {
         let reason = "this member has not received the member list yet\n";

@@ -58,8 +58,8 @@ fn versions(cluster: &SharedCluster, server: &str) -> String {
 
 /// Returns the body of `/debug/vars` in Go's expvar format, with one key per line.
 pub(super) fn vars() -> String {
-    let command: Vec<String> = std::env::args().collect();
-    let command = serde_json::to_string(&command).expect("strings always serialize");
+    let command =
+        serde_json::to_string(etched_net::command_line::shown()).expect("strings always serialize");
     let process = etched_exposition::Process::observe();
     format!(
         "{{\n\"cmdline\": {command},\n\"file_descriptor_limit\": {},\n\"memstats\": {{\"Sys\":{}}}\n}}\n",

@@ -8,6 +8,7 @@ use crate::flags::old::{self, OldSetting};
 use crate::flags::{Flag, Kind, find};
 use crate::values::{ValueOrigin, Values};
 use etched_cli::go_values::{ValueError, quote};
+use etched_cli::secrets::{HIDDEN, hide_credentials};
 
 /// An invalid command-line argument. The process exits with code 2.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,7 +37,9 @@ pub enum ArgumentError {
 impl fmt::Display for ArgumentError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Syntax(argument) => write!(formatter, "bad flag syntax: {argument}"),
+            Self::Syntax(argument) => {
+                write!(formatter, "bad flag syntax: {}", without_secret(argument))
+            }
             Self::NotDefined(name) => {
                 write!(formatter, "flag provided but not defined: -{name}")?;
                 let hint = match name.strip_suffix("ca-file") {
@@ -58,7 +61,9 @@ impl fmt::Display for ArgumentError {
                 }?;
                 write_hint(formatter, hint)
             }
-            Self::Encoding(argument) => write!(formatter, "argument is not UTF-8: {argument}"),
+            Self::Encoding(argument) => {
+                write!(formatter, "argument is not UTF-8: {}", without_secret(argument))
+            }
             Self::Help => formatter.write_str("flag: help requested"),
         }
     }
@@ -118,20 +123,27 @@ pub fn parse(arguments: &[String], values: &mut Values) -> Result<Vec<String>, A
     Ok(rest.cloned().collect())
 }
 
-/// Returns the arguments with secrets redacted, for logging.
+/// Returns the arguments with secrets redacted, for logs and debug pages.
 pub fn without_secrets(arguments: &[String]) -> Vec<String> {
-    let secret = |text: &str| {
-        let name = text.trim_start_matches('-');
-        text.starts_with('-') && find(name).is_some_and(Flag::is_secret)
-    };
     let mut hide_next = false;
     let hidden = arguments.iter().map(|argument| {
-        let hide = std::mem::replace(&mut hide_next, secret(argument));
-        match argument.split_once('=') {
-            _ if hide => "***".to_owned(),
-            Some((name, _)) if secret(name) => format!("{name}=***"),
-            _ => argument.clone(),
-        }
+        let hide = std::mem::replace(&mut hide_next, is_secret_flag(argument));
+        if hide { HIDDEN.to_owned() } else { without_secret(argument) }
     });
     hidden.collect()
+}
+
+fn without_secret(argument: &str) -> String {
+    match argument.split_once('=') {
+        Some((name, _)) if is_secret_flag(name) => format!("{name}={HIDDEN}"),
+        _ => hide_credentials(argument).into_owned(),
+    }
+}
+
+fn is_secret_flag(word: &str) -> bool {
+    let name = word.trim_start_matches('-');
+    // The path of a v2 discovery URL is the cluster's token.
+    word.starts_with('-')
+        && (find(name).is_some_and(Flag::is_secret)
+            || old::successor(name) == Some(old::Successor::V2Discovery))
 }

@@ -171,7 +171,10 @@ impl Flag {
 
     /// Whether its value must not be shown.
     pub fn is_secret(&self) -> bool {
-        matches!(self.name, "discovery-password" | "discovery-user")
+        matches!(
+            self.name,
+            "discovery-password" | "discovery-user" | "discovery-token" | "initial-cluster-token"
+        )
     }
 }
 

@@ -16,6 +16,7 @@ use crate::terminal::{default_format, print_err, print_out};
 use etched_cli::cobra::{Command, Flag, HELP, ParsedArguments, Search};
 use etched_cli::flags;
 use etched_cli::go_values::{GoDuration, with_go_error_texts};
+use etched_cli::secrets::hide_credentials;
 use etched_logging::{Level, LogSubscriber, Options, Output};
 
 /// The program, with only its proxy commands.
@@ -79,7 +80,9 @@ pub(crate) fn run(arguments: &[String]) -> Option<ExitCode> {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             match error {
-                StartError::Stdout(text) => print_out(&with_go_error_texts(&text)),
+                StartError::Stdout(text) => {
+                    print_out(&hide_credentials(&with_go_error_texts(&text)))
+                }
                 StartError::Stderr(text) => print_err(&with_go_error_texts(&text)),
             }
             ExitCode::FAILURE
