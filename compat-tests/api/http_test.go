@@ -140,7 +140,7 @@ func TestHttpHeadersOfOtherOriginsAndVersions(t *testing.T) {
 		}
 		h2 := exchange(c, grpcFields("/version", field{Name: ":method", Value: "GET"}, field{Name: "content-type"}, field{Name: "te"}), nil)
 		c.Note("HTTP/2 without gRPC", h2)
-	})
+	}, "--cors=*")
 }
 
 func TestALongHeaderOfHttp1IsRefused(t *testing.T) {

@@ -2,9 +2,12 @@ package proxies
 
 import (
 	"fmt"
+	"net/http"
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/stretchr/testify/require"
 
 	. "etched.local/compat-tests/support/harness"
 )
@@ -33,5 +36,26 @@ func TestProfilesOfAProxyAreServedWhenAskedFor(t *testing.T) {
 	})
 	if etcd != etched || !strings.Contains(etcd, "200") {
 		t.Errorf("ETCD:\n%s\nETCHED:\n%s", etcd, etched)
+	}
+}
+
+func TestProxyServesNoWebPageAndShowsNoCredentials(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	metrics := FreePort(t)
+	proxy := before(t, Start(t, Etched), "--enable-pprof", "--metrics-addr=http://"+metrics, "--advertise-client-url=http://user:marker@127.0.0.1:1")
+	_, commandLine := get(t, proxy.Address, "/debug/pprof/cmdline")
+	require.Contains(t, commandLine, "--advertise-client-url=http://***@127.0.0.1:1")
+	for _, address := range []string{proxy.Address, metrics} {
+		request, err := http.NewRequestWithContext(t.Context(), "GET", "http://"+address+"/metrics", nil)
+		require.NoError(t, err)
+		request.Host = "site.example"
+		for agent, status := range map[string]int{"Mozilla/5.0": http.StatusForbidden, "Prometheus/3.5": http.StatusOK} {
+			request.Header.Set("User-Agent", agent)
+			response, err := http.DefaultClient.Do(request)
+			require.NoError(t, err)
+			response.Body.Close()
+			require.Equal(t, status, response.StatusCode, agent)
+		}
 	}
 }

@@ -264,7 +264,12 @@ fn list(key: &str, node: &Node) -> Result<Vec<String>, ConfigFileError> {
 }
 
 fn wrong_kind(key: &str, expected: &'static str, node: &Node) -> ConfigFileError {
+    let holds_secret = |flag: &Flag| {
+        flag.is_secret()
+            && flag.yaml.is_some_and(|own| own == key || own.starts_with(&format!("{key}.")))
+    };
     let found = match node {
+        other if flags::all().any(holds_secret) => other.kind().to_owned(),
         Node::Number(number) => number.clone(),
         Node::Text(text) if text.len() <= 40 => {
             format!("the text {}", etched_cli::go_values::quote(text))

@@ -41,6 +41,7 @@ fn run_server() -> ExitCode {
             return usage_error(&ArgumentError::Encoding(invalid.to_string_lossy().into_owned()));
         }
     };
+    etched_server::show_command_line(arguments::without_secrets(&arguments));
     if let Some(code) = proxies::run(&arguments) {
         return code;
     }

@@ -2,6 +2,7 @@
 //! `/debug/pprof/`, as well as the JSON gateway and its WebSockets.
 
 mod clean_path;
+mod cors;
 mod extra_metrics;
 pub mod half_close;
 mod health;
@@ -31,8 +32,9 @@ use crate::state::{Api, Frontend, client_closed};
 use crate::{gateway, v3rpc};
 use etched_net::grpc::Body;
 use etched_net::plain::{set_content_type, text};
-use etched_net::pprof;
+use etched_net::{browser, pprof};
 
+pub use cors::refuses_page;
 pub use request_body::{HttpRequestBody, discard_body};
 pub use websocket::{Upgraded, WebSocketCall};
 
@@ -80,7 +82,10 @@ pub async fn serve(
     mut request: Request<HttpRequestBody>,
 ) -> Response<Body> {
     let pending = context.pending_response.take();
-    if context.port == PortKind::Peer && Transport::serves(request.uri().path()) {
+    if context.port == PortKind::Peer
+        && Transport::serves(request.uri().path())
+        && !is_refused_page(&frontend, context.port, &request)
+    {
         // Raft streams end when the other member closes them.
         drop(pending);
         return serve_peer(&frontend, context.remote, request).await;
@@ -196,6 +201,9 @@ async fn serve_port(
     context: &RequestContext,
     request: Request<HttpRequestBody>,
 ) -> Response<Body> {
+    if is_refused_page(frontend, context.port, &request) {
+        return discard_body(request, browser::refusal());
+    }
     match context.port {
         PortKind::Client => serve_client(frontend, connection, context, request).await,
         PortKind::Metrics => match redirect_to_clean_path(&request) {
@@ -207,6 +215,10 @@ async fn serve_port(
             None => serve_peer(frontend, context.remote, request).await,
         },
     }
+}
+
+fn is_refused_page<B>(frontend: &Frontend, port: PortKind, request: &Request<B>) -> bool {
+    refuses_page(&frontend.config, port, request, || frontend.latest().member.auth.is_enabled())
 }
 
 async fn serve_peer(
@@ -254,7 +266,7 @@ async fn serve_client(
         route_client(frontend, connection, &context.upgraded, request).await
     };
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        add_cors(&frontend.config, origin, response.headers_mut());
+        cors::add_headers(&frontend.config, origin, response.headers_mut());
     }
     response
 }
@@ -404,23 +416,6 @@ fn without_port(host: &str) -> &str {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         _ => host,
     }
-}
-
-fn add_cors(config: &Config, origin: Option<HeaderValue>, response: &mut HeaderMap) {
-    let origin = match &config.cors {
-        None => HeaderValue::from_static("*"),
-        Some(allowed) => {
-            let Some(origin) = origin else { return };
-            if !allowed.iter().any(|entry| entry.as_bytes() == origin.as_bytes()) {
-                return;
-            }
-            origin
-        }
-    };
-    let value = HeaderValue::from_static;
-    response.insert("access-control-allow-methods", value("POST, GET, OPTIONS, PUT, DELETE"));
-    response.insert("access-control-allow-origin", origin);
-    response.insert("access-control-allow-headers", value("accept, content-type, authorization"));
 }
 
 #[cfg(test)]

@@ -164,7 +164,7 @@ pub(super) const SECURITY: &[Flag] = &[
         "cors",
         Kind::Origins,
         "*",
-        "Comma-separated origins from which browsers may send requests; * allows any origin.",
+        "Comma-separated origins of the web pages that may send requests; * allows any origin. The default applies only while authentication is enabled.",
     )
     .yaml("cors"),
     Flag::new(

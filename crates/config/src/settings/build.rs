@@ -212,7 +212,7 @@ fn config(values: &Values, urls: &Urls, token: TokenKind) -> Config {
         // As in etcd, `--log-level=debug` also enables pprof.
         pprof: values.bool("enable-pprof") || values.text("log-level") == "debug",
         cors: match values.origins("cors") {
-            Allowed::Any => None,
+            Allowed::Any => values.is_set("cors").then(|| vec!["*".to_owned()]),
             Allowed::Only(names) => Some(names.iter().cloned().collect()),
         },
         host_whitelist: host_whitelist(values),

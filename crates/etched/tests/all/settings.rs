@@ -108,6 +108,7 @@ fn empty_url_list_keeps_the_default() {
 fn host_whitelist_and_cors_are_unrestricted_unless_listed() {
     let security = |arguments: &[&str]| settings(arguments).config;
     assert_eq!(security(&["--host-whitelist="]).host_whitelist, None);
+    assert_eq!(security(&["--cors=*"]).cors.unwrap(), ["*"]);
     let restricted = security(&["--host-whitelist=a,b", "--cors=http://a:1"]);
     assert_eq!(restricted.host_whitelist.unwrap(), ["a", "b"]);
     assert_eq!(restricted.cors.unwrap(), ["http://a:1"]);

@@ -130,8 +130,8 @@ pub struct TracingConfig {
 pub struct RootPassword(Result<String, String>);
 
 impl RootPassword {
-    /// Represents a password that could not be read. A member with a new store then refuses to start; a member with
-    /// existing data does not need the password.
+    /// Represents a password that could not be read. A member that has to create the root user then refuses to
+    /// start. Other members do not need the password.
     pub fn unreadable(reason: String) -> Self {
         Self(Err(reason))
     }
@@ -275,14 +275,14 @@ pub struct Config {
     pub grpc_gateway: bool,
     /// Serve `/debug/pprof/`.
     pub pprof: bool,
-    /// Origins that CORS allows. None: any.
+    /// Origins of the web pages that are served, or `*` for all. None: all if authentication is enabled, else none.
     pub cors: Option<Vec<String>>,
     /// Host names that are accepted without TLS. None: any.
     pub host_whitelist: Option<Vec<String>>,
     /// Users, passwords and tokens.
     pub auth: AuthConfig,
-    /// The root user's password, 1 to 72 bytes long. If it is set and the store is new, the member creates the root
-    /// user and enables authentication before serving clients.
+    /// The root user's password, 1 to 72 bytes long. If it is set and the store is new or restored, the member enables
+    /// authentication before serving clients. On another store that has never had authentication, the member stops.
     pub root_password: Option<RootPassword>,
     /// Raise the limit of open files of this process to the maximum that the system allows, as etcd does.
     pub raise_open_files: bool,

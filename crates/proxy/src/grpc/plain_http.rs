@@ -8,7 +8,7 @@ use bytes::Bytes;
 use etched_client::endpoint::Endpoint;
 use etched_net::grpc::{Body, Method as Call};
 use etched_net::plain::text;
-use etched_net::pprof;
+use etched_net::{browser, pprof};
 use etched_proto::etcdserverpb::watch_request::RequestUnion;
 use etched_proto::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
 use http::header::{CONTENT_TYPE, HOST, HeaderValue};
@@ -33,12 +33,15 @@ const METRICS_TIMEOUT: Duration = Duration::from_secs(30);
 const METRICS_BYTES_MAX: usize = 64 << 20;
 const METRICS_TYPE: &str = "text/plain; version=0.0.4";
 
-/// Handles a request. Profiles are served only on the client address.
+/// Handles a request, unless it comes from a web page. Profiles are served only on the client address.
 pub(super) async fn serve<B>(
     proxy: Rc<Proxy>,
     request: Request<B>,
     has_profiles: bool,
 ) -> Response<Body> {
+    if browser::page_origin(&request, &[]).is_some() {
+        return browser::refusal();
+    }
     let path = request.uri().path();
     let mut headers = HeaderMap::new();
     add_visited(&visited(request.headers()), &mut headers);

@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etched_api::connection::Service;
-use etched_api::http::PortKind;
+use etched_api::http::{PortKind, refuses_page};
 use etched_datadir::error::StartError;
 use etched_member::lifecycle::Phase;
 use etched_member::repair::evidence::protocol::STATUS;
 use etched_member::repair::standby::StandbyEndpoints;
 use etched_member::state::config::Config;
+use etched_net::browser;
 use etched_net::grpc::Body;
 use http::{Response, StatusCode};
 use hyper::server::conn::http1;
@@ -39,7 +40,7 @@ pub(super) fn listen(
 ) -> Result<(), StartError> {
     let config = Config { client: Vec::new(), client_http: Vec::new(), ..config.clone() };
     for listener in bind(&config, tls, ports)? {
-        accept(listener, Some(Arc::clone(routes)));
+        accept(&config, listener, Some(Arc::clone(routes)));
     }
     Ok(())
 }
@@ -53,7 +54,7 @@ pub(super) fn listen_unavailable(
 ) -> Result<(), StartError> {
     for listener in bind(config, tls, ports)? {
         if listener.endpoint.service == Service::Http(PortKind::Peer) {
-            accept(listener, None);
+            accept(config, listener, None);
         }
     }
     Ok(())
@@ -64,10 +65,11 @@ fn bind(config: &Config, tls: &TlsSettings, ports: &Ports) -> Result<Vec<Listene
     listen::bind_all(config, tls, &limits, ports)
 }
 
-fn accept(listener: Listener, routes: Option<Arc<StandbyEndpoints>>) {
+fn accept(config: &Config, listener: Listener, routes: Option<Arc<StandbyEndpoints>>) {
+    let config = Arc::new(config.clone());
     let dispatch = move |endpoint, stream, permit| {
-        let serving =
-            tokio::time::timeout(CONNECTION_TIMEOUT, serve(endpoint, stream, routes.clone()));
+        let serving = serve(Arc::clone(&config), endpoint, stream, routes.clone());
+        let serving = tokio::time::timeout(CONNECTION_TIMEOUT, serving);
         spawn_local(async move { (serving.await, permit) });
     };
     spawn_local(async move {
@@ -77,6 +79,7 @@ fn accept(listener: Listener, routes: Option<Arc<StandbyEndpoints>>) {
 }
 
 async fn serve(
+    config: Arc<Config>,
     endpoint: Arc<ListenEndpoint>,
     stream: AcceptedStream,
     routes: Option<Arc<StandbyEndpoints>>,
@@ -84,16 +87,17 @@ async fn serve(
     let routes = routes.as_deref();
     match stream {
         AcceptedStream::Unix(stream) => {
-            serve_http(UnixStream::from_std(stream).ok()?, &endpoint, routes).await
+            serve_http(UnixStream::from_std(stream).ok()?, &config, &endpoint, routes).await
         }
         AcceptedStream::Tcp(stream) => {
             let stream = TcpStream::from_std(stream).ok()?;
             let remote = stream.peer_addr().ok().map(etched_net::tcp::canonical);
             match &endpoint.tls {
                 Some(tls) if !endpoint.plain || tls.starts_with_tls(&stream).await.ok()?? => {
-                    serve_http(tls.accept(stream, remote).await?.stream, &endpoint, routes).await
+                    serve_http(tls.accept(stream, remote).await?.stream, &config, &endpoint, routes)
+                        .await
                 }
-                _ => serve_http(stream, &endpoint, routes).await,
+                _ => serve_http(stream, &config, &endpoint, routes).await,
             }
         }
     }
@@ -101,12 +105,16 @@ async fn serve(
 
 async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Unpin,
+    config: &Config,
     endpoint: &ListenEndpoint,
     routes: Option<&StandbyEndpoints>,
 ) -> Option<()> {
     let is_peer = endpoint.service == Service::Http(PortKind::Peer);
+    let port = if is_peer { PortKind::Peer } else { PortKind::Metrics };
     let service = service_fn(|request| {
+        let is_page = refuses_page(config, port, &request, || false);
         if is_peer
+            && !is_page
             && let Some(routes) = routes
             && let Some(Ok(urls)) = request.headers().get("x-peerurls").map(|urls| urls.to_str())
         {
@@ -130,6 +138,9 @@ async fn serve_http(
             })
             .await
             {}
+            if is_page {
+                return Ok(browser::refusal());
+            }
             Ok::<_, Infallible>(
                 response.body(Body::text(text)).expect("the status and header are valid"),
             )
