@@ -7,8 +7,10 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+	"google.golang.org/grpc/metadata"
 
 	. "etched.local/compat-tests/support/harness"
 )
@@ -46,19 +48,46 @@ func TestAPasswordOfRootInTheEnvironmentEnablesAuthentication(t *testing.T) {
 	require.NoError(t, putAs(t, again, "root", "first"))
 }
 
-func TestAPasswordOfRootLocksNobodyOutOfAStoreWithData(t *testing.T) {
+func TestRootPasswordOnAStoreWithDataExitsOrFinishesEnabling(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	server := StartIn(t, Etched, nil)
+	server := StartIn(t, Etched, nil, cheap...)
 	require.NoError(t, putAs(t, server, "", ""))
 	server.Stop(t)
+	server.SetEnv("ETCD_ROOT_PASSWORD_FILE=no/such/file")
+	require.Contains(t, server.Refused(t), "this cluster has data and no authentication")
 
-	for _, variable := range []string{"ETCD_ROOT_PASSWORD=late", "ETCD_ROOT_PASSWORD_FILE=no/such/file"} {
-		again := StartIn(t, Etched, []string{variable}, "--data-dir="+server.DataDir)
-		require.NoError(t, putAs(t, again, "", ""))
-		require.Contains(t, again.Log(), "authentication stays disabled")
-		again.Stop(t)
+	// This is what an interrupted enabling leaves.
+	server.SetEnv("ETCD_ROOT_PASSWORD_FILE=")
+	server.Restart(t)
+	_, err := pb.NewAuthClient(server.Dial(t)).UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "root", Password: "first"})
+	require.NoError(t, err)
+	server.Stop(t)
+	server.SetEnv("ETCD_ROOT_PASSWORD=second")
+	server.Restart(t)
+	require.ErrorContains(t, putAs(t, server, "", ""), "user name is empty")
+	require.NoError(t, putAs(t, server, "root", "first"))
+}
+
+func TestRootPasswordRespectsDisabledAuthenticationWhileUsersExist(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	server := StartIn(t, Etched, []string{"ETCD_ROOT_PASSWORD=secret"}, cheap...)
+	auth := pb.NewAuthClient(server.Dial(t))
+	login, err := auth.Authenticate(t.Context(), &pb.AuthenticateRequest{Name: "root", Password: "secret"})
+	require.NoError(t, err)
+	_, err = auth.AuthDisable(metadata.AppendToOutgoingContext(t.Context(), "token", login.Token), &pb.AuthDisableRequest{})
+	require.NoError(t, err)
+	for range 2 {
+		server.Stop(t)
+		server.Restart(t)
+		require.NoError(t, putAs(t, server, "", ""))
+		require.Contains(t, server.Log(), "authentication stays disabled")
 	}
+	_, err = pb.NewAuthClient(server.Dial(t)).UserDelete(t.Context(), &pb.AuthUserDeleteRequest{Name: "root"})
+	require.NoError(t, err)
+	server.Stop(t)
+	require.Contains(t, server.Refused(t), "a root password is set")
 }
 
 // putAs writes a key as this user. Without a name it does not log in.

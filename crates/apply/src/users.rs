@@ -44,6 +44,16 @@ impl Users {
         self.store.read().user_roles(ROOT).is_ok()
     }
 
+    /// See [`Store::was_disabled`].
+    pub fn was_disabled(&self) -> bool {
+        self.store.read().was_disabled()
+    }
+
+    /// The names of all users.
+    pub fn names(&self) -> Vec<String> {
+        self.store.read().user_names()
+    }
+
     /// See [`Store::grant_leaves_conflicting_permission`].
     pub fn grant_leaves_conflicting_permission(
         &self,

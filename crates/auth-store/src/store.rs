@@ -17,7 +17,8 @@ use crate::{Error, ROOT, RestoreError, Row};
 /// nothing has changed.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Store {
-    enabled: bool,
+    /// None if authentication has never been enabled. As in etcd, the row does not exist until then.
+    enabled: Option<bool>,
     /// At least 1 after [`Store::init_revision`].
     revision: u64,
     pub(crate) users: BTreeMap<Bytes, User>,
@@ -87,7 +88,7 @@ impl Store {
         let mut store = Self::default();
         for (key, value) in auth {
             match key.as_ref() {
-                ENABLED => store.enabled = value[..] == [1],
+                ENABLED => store.enabled = Some(value[..] == [1]),
                 REVISION => {
                     let bytes = <[u8; 8]>::try_from(&value[..])
                         .map_err(|_| RestoreError::Revision(value.len()))?;
@@ -120,7 +121,12 @@ impl Store {
 
     /// Whether authentication is enabled.
     pub fn is_enabled(&self) -> bool {
-        self.enabled
+        self.enabled == Some(true)
+    }
+
+    /// Whether authentication was enabled once, and has been disabled since.
+    pub fn was_disabled(&self) -> bool {
+        self.enabled == Some(false)
     }
 
     /// The revision. It starts at 1, and each change of users and roles increases it by one.
@@ -133,23 +139,23 @@ impl Store {
     /// # Errors
     /// [`Error::RootUserNotExist`], [`Error::RootRoleNotExist`].
     pub fn enable(&mut self) -> Result<Vec<Row>, Error> {
-        if self.enabled {
+        if self.is_enabled() {
             return Ok(Vec::new());
         }
         let root = self.user(ROOT).ok_or(Error::RootUserNotExist)?;
         if !root.is_root() {
             return Err(Error::RootRoleNotExist);
         }
-        self.enabled = true;
+        self.enabled = Some(true);
         Ok(vec![Row::enabled(true)])
     }
 
     /// Disables authentication.
     pub fn disable(&mut self) -> Vec<Row> {
-        if !self.enabled {
+        if !self.is_enabled() {
             return Vec::new();
         }
-        self.enabled = false;
+        self.enabled = Some(false);
         vec![Row::enabled(false), self.next_revision()]
     }
 
@@ -158,7 +164,7 @@ impl Store {
     /// # Errors
     /// [`Error::NotEnabled`]; [`Error::NoPasswordUser`] for a user who can log in only by certificate.
     pub fn password(&self, username: &str) -> Result<Password, Error> {
-        if !self.enabled {
+        if !self.is_enabled() {
             return Err(Error::NotEnabled);
         }
         let hash = match self.user(username) {
@@ -174,7 +180,7 @@ impl Store {
     /// # Errors
     /// [`Error::NotEnabled`]; [`Error::Failed`] if the user was deleted or no longer has a password.
     pub fn authenticate(&self, username: &str) -> Result<(), Error> {
-        if !self.enabled {
+        if !self.is_enabled() {
             return Err(Error::NotEnabled);
         }
         let user = self.user(username).ok_or(Error::Failed)?;

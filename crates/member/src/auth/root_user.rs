@@ -3,9 +3,12 @@
 //! ```text
 //! publish name and URLs ──> add user root ──> grant role root ──> enable authentication ──> serve clients
 //! ```
-//! Every member runs these steps at every startup, as long as authentication is disabled and no key has ever been
-//! written. A store that contains data is left unchanged, because its clients may not know the password. Another member
-//! or an earlier start may have done some of the steps, so repeating a step is not an error. The password of an
+//! A member with a root password serves no client while authentication is off, unless an operator has disabled it. The
+//! member decides once it has caught up, because its own store may be out of date.
+//!
+//! It runs these steps if no key has been written since the cluster was created or restored, or if root is the only
+//! user. Otherwise it exits, because one member's setting must not lock out the clients of a whole cluster. Another
+//! member or an earlier start may have done some of the steps, so repeating a step is not an error. The password of an
 //! existing root user is not changed.
 
 use etched_apply::error::Error;
@@ -22,7 +25,7 @@ use crate::state::member::MemberState;
 /// The name of the root user and of its role, as in etcd.
 const ROOT: &str = "root";
 
-/// Validates the root password, if one is configured. Only a new store uses it.
+/// Validates the root password, if one is configured. A store without the root user needs it.
 ///
 /// # Errors
 /// The password is unreadable, empty or too long.
@@ -46,10 +49,25 @@ fn password(config: &Config) -> Result<String, StartError> {
 /// The revision of a store without any change.
 const FIRST_REVISION: i64 = 1;
 
-/// Returns whether [`create`] still has to create the root user and enable authentication.
+/// Why a member exits instead of enabling authentication.
+const HAS_CLIENTS: &str = "a root password is set, but this cluster has data and no authentication. \
+     Enabling it now could lock out its clients. To keep anonymous access, remove ETCD_ROOT_PASSWORD and \
+     ETCD_ROOT_PASSWORD_FILE. To protect the data, run etcdctl user add root, etcdctl user grant-role root root and \
+     etcdctl auth enable at a member that runs without these variables, and then start this member again";
+
+/// Returns whether the member must not serve clients until [`create`] has succeeded.
 pub(crate) fn is_missing(member: &MemberState) -> bool {
+    let users = member.auth.users();
     is_unprotected(&member.config, &member.auth)
-        && member.reader.current_revision() <= FIRST_REVISION
+        && (!users.was_disabled() || users.names().is_empty())
+}
+
+/// Returns whether the cluster is new or restored, or whether an earlier attempt has already added the root user.
+fn may_enable(member: &MemberState) -> bool {
+    let revision = member.reader.current_revision();
+    revision <= FIRST_REVISION
+        || member.repair.history.lock().origin == Some(revision)
+        || member.auth.users().names() == [ROOT]
 }
 
 /// Returns whether a root password is configured but authentication is disabled.
@@ -60,45 +78,54 @@ pub fn is_unprotected(config: &Config, auth: &Auth) -> bool {
 /// Warns if a root password is configured but authentication remains disabled.
 pub fn report(member: &MemberState) {
     if is_unprotected(&member.config, &member.auth) {
-        tracing::warn!(
-            "authentication stays disabled: the root password only takes effect on an empty database"
-        );
+        tracing::warn!("authentication stays disabled: an operator has disabled it");
     }
 }
 
-/// Creates the root user and enables authentication, retrying on failure. Returns once authentication is enabled, the
-/// store contains data, or the server stops.
-pub(crate) async fn create(member: &MemberState) {
+/// Creates the root user and enables authentication if that is due, retrying on failure. The member must have caught
+/// up. Returns whether it may serve clients. If not, it is stopping.
+pub(crate) async fn create(member: &MemberState) -> bool {
+    // In this order, because clients can write as soon as another member has enabled authentication.
+    if !may_enable(member) && is_missing(member) {
+        member.fail(&HAS_CLIENTS);
+        return false;
+    }
     while is_missing(member) {
-        let error = match password(&member.config) {
-            // An earlier start with a password was interrupted. Keep waiting, because clients must not reach an
-            // unprotected store.
-            Err(reason) => reason.to_string(),
-            Ok(password) => match enable(member, password).await {
-                Ok(()) => {
-                    tracing::info!("created the user root and enabled authentication");
-                    continue;
-                }
-                Err(Error::Stopped) => return,
-                // Another member enabled authentication first.
-                Err(_) if member.auth.is_enabled() => continue,
-                Err(error) => error.status().1.to_owned(),
-            },
+        let needs_user = !member.auth.users().has_root();
+        let password = match needs_user.then(|| password(&member.config)).transpose() {
+            Ok(password) => password,
+            Err(reason) => {
+                member.fail(&reason);
+                return false;
+            }
         };
-        tracing::warn!(error, "failed to create the user root; trying again");
-        tokio::time::sleep(member.config.election_timeout).await;
+        match enable(member, password).await {
+            Ok(()) => tracing::info!("created the user root and enabled authentication"),
+            Err(Error::Stopped) => return false,
+            // Another member enabled authentication first.
+            Err(_) if member.auth.is_enabled() => {}
+            Err(error) => {
+                let error = error.status().1;
+                tracing::warn!(error, "failed to create the user root; trying again");
+                tokio::time::sleep(member.config.election_timeout).await;
+            }
+        }
     }
+    true
 }
 
-async fn enable(member: &MemberState, password: String) -> Result<(), Error> {
-    let user = pb::AuthUserAddRequest {
-        name: ROOT.to_owned(),
-        hashed_password: member.auth.passwords.hash_for_request(password).await?,
-        ..pb::AuthUserAddRequest::default()
-    };
-    match propose(member, RequestKind::AuthUserAdd, &user).await {
-        Ok(()) | Err(Error::UserAlreadyExists) => {}
-        Err(error) => return Err(error),
+/// Runs the three steps. There is no `password` if the user exists.
+async fn enable(member: &MemberState, password: Option<String>) -> Result<(), Error> {
+    if let Some(password) = password {
+        let user = pb::AuthUserAddRequest {
+            name: ROOT.to_owned(),
+            hashed_password: member.auth.passwords.hash_for_request(password).await?,
+            ..pb::AuthUserAddRequest::default()
+        };
+        match propose(member, RequestKind::AuthUserAdd, &user).await {
+            Ok(()) | Err(Error::UserAlreadyExists) => {}
+            Err(error) => return Err(error),
+        }
     }
     let role = pb::AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() };
     propose(member, RequestKind::AuthUserGrantRole, &role).await?;

@@ -63,7 +63,9 @@ pub async fn run(member: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
         }
     }
     tokio::select! {
-        () = root_user::create(&member) => {}
+        may_serve = root_user::create(&member) => if !may_serve {
+            return;
+        },
         _ = stopped.wait_for(|stop| *stop) => return,
     }
     member.lifecycle.advance(Transition::Published);

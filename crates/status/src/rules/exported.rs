@@ -89,8 +89,8 @@ const fn describe(condition: Condition) -> Option<[&'static str; 3]> {
         ],
         Condition::AuthDisabled => [
             "has a root password, but authentication is off",
-            "The configured password takes effect only on an empty database.",
-            "Every client has full access. If this is not intended, add the user root and enable authentication.",
+            "An operator has disabled authentication, and the password does not enable it again.",
+            "Every client has full access. If this is not intended, enable authentication.",
         ],
         _ => return None,
     })
