@@ -102,8 +102,9 @@ type laggingCluster struct {
 	narrow           func(bytes int)
 }
 
-func startLaggingCluster(t *testing.T) laggingCluster {
-	cluster := PrepareCluster(t, []Kind{Etched, Etched, Etched}, "--bcrypt-cost=4", "--strict-reconfig-check=false")
+func startLaggingCluster(t *testing.T, flags ...string) laggingCluster {
+	flags = append(flags, "--bcrypt-cost=4", "--strict-reconfig-check=false")
+	cluster := PrepareCluster(t, []Kind{Etched, Etched, Etched}, flags...)
 	relays, members := cluster.Relay(t), cluster.Members
 	cluster.Begin(t)
 	// The time for which a member waits for its quorum follows from this flag.
@@ -131,9 +132,13 @@ func (c laggingCluster) lag(t *testing.T, ctx context.Context) {
 func TestLaggingMemberEnforcesRevokedPermission(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
-	for _, revocation := range []string{"UserRevokeRole", "UserChangePassword", "AuthEnable"} {
+	for _, revocation := range []string{"UserRevokeRole", "UserChangePassword", "JWT", "AuthEnable"} {
 		t.Run(revocation, func(t *testing.T) {
-			c := startLaggingCluster(t)
+			tokens := "--auth-token=simple"
+			if revocation == "JWT" {
+				_, tokens = jwtKey(t)
+			}
+			c := startLaggingCluster(t, tokens)
 			root, staleCtx, s := t.Context(), t.Context(), c.follower
 			if revocation != "AuthEnable" {
 				root, staleCtx = s.enableAuth(t), s.login(t, "admin")
@@ -158,7 +163,7 @@ func TestLaggingMemberEnforcesRevokedPermission(t *testing.T) {
 			switch revocation {
 			case "UserRevokeRole":
 				mustCall(t, root, c.leader.UserRevokeRole, &pb.AuthUserRevokeRoleRequest{Name: "admin", Role: "root"})
-			case "UserChangePassword":
+			case "UserChangePassword", "JWT":
 				mustCall(t, root, c.leader.UserChangePassword, &pb.AuthUserChangePasswordRequest{Name: "admin", Password: "new"})
 			default:
 				c.leader.enableAuth(t)

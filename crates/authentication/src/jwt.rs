@@ -5,15 +5,20 @@
 //! A token contains the user name, the auth store's revision at login, and an expiry time. Members verify tokens with
 //! the public key, so they need not store them. The key files are reloaded when they change. If the new files are
 //! invalid, the old keys remain in use.
+//!
+//! etched adds a digest of the user's password hash, which etcd ignores. The hash has a random salt, so the digest ends
+//! with the password or the user, and reveals nothing about the password.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use etched_apply::error::Error;
+use etched_apply::users::Users;
 use etched_auth_store::Caller;
 use etched_tls::FileThread;
 use parking_lot::{Mutex, RwLock};
@@ -24,6 +29,47 @@ use super::key::{Key, KeyError, Method};
 
 /// Minimum interval between checks for changed key files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The name of the claim with the [`password_digest`].
+const PASSWORD_CLAIM: &str = "pwd";
+
+/// What a token says about its user.
+pub(super) struct Claims {
+    pub(super) caller: Caller,
+    /// None in a token of etcd.
+    password_digest: Option<String>,
+}
+
+impl Claims {
+    /// Reads the claims of `token` without checking that it is valid.
+    pub(super) fn unverified(token: &str) -> Option<Self> {
+        Self::from_json(&decode(token.split('.').nth(1)?)?)
+    }
+
+    fn from_json(claims: &Value) -> Option<Self> {
+        let username = claims.get("username")?.as_str()?.to_owned();
+        let caller = Caller { username, revision: claims.get("revision")?.as_f64()? as u64 };
+        let password_digest = claims.get(PASSWORD_CLAIM).and_then(Value::as_str).map(str::to_owned);
+        Some(Self { caller, password_digest })
+    }
+
+    /// Whether the token was issued for another password than the one in `users`, or for a user who is not there.
+    pub(super) fn has_other_password(&self, users: &Users) -> bool {
+        let Caller { username, revision } = &self.caller;
+        // Nothing has changed if the revisions are equal. The hashes may differ all the same, because each member of
+        // etcd 3.4 hashed a password with its own salt.
+        let digest = self.password_digest.as_ref().filter(|_| *revision != users.revision());
+        digest.is_some_and(|digest| {
+            let hash = users.password(username).ok().and_then(|password| password.hash);
+            hash.is_none_or(|hash| password_digest(username, &hash) != *digest)
+        })
+    }
+}
+
+fn password_digest(username: &str, hash: &[u8]) -> String {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, hash);
+    URL_SAFE_NO_PAD.encode(&hmac::sign(&key, username.as_bytes()).as_ref()[..16])
+}
 
 /// Signs and checks tokens.
 pub struct Jwt {
@@ -62,15 +108,16 @@ impl Jwt {
         })
     }
 
-    /// Creates a token for a user.
+    /// Creates a token for a user whose password has this hash.
     ///
     /// # Errors
     /// [`Error::VerifyOnly`].
-    pub(super) fn sign(&self, username: &str, revision: u64) -> Result<String, Error> {
+    pub(super) fn sign(&self, username: &str, revision: u64, hash: &[u8]) -> Result<String, Error> {
         self.reload_changed_keys(Instant::now());
         let expires_at = unix_seconds() + self.options.ttl.as_secs() as i64;
-        self.token(&json!({ "exp": expires_at, "revision": revision, "username": username }))
-            .ok_or(Error::VerifyOnly)
+        let mut claims = json!({ "exp": expires_at, "revision": revision, "username": username });
+        claims[PASSWORD_CLAIM] = password_digest(username, hash).into();
+        self.token(&claims).ok_or(Error::VerifyOnly)
     }
 
     fn token(&self, claims: &Value) -> Option<String> {
@@ -81,8 +128,8 @@ impl Jwt {
         Some(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
 
-    /// Verifies a token and returns its user, or `None` if the token is invalid.
-    pub fn caller(&self, token: &str) -> Option<Caller> {
+    /// Verifies a token and returns its claims, or `None` if the token is invalid.
+    pub(super) fn verify(&self, token: &str) -> Option<Claims> {
         self.reload_changed_keys(Instant::now());
         let (text, signature) = token.rsplit_once('.')?;
         let (head, claims) = text.split_once('.')?;
@@ -105,8 +152,7 @@ impl Jwt {
         if time_claim("nbf")?.is_some_and(|not_before| now < not_before) {
             return None;
         }
-        let username = claims.get("username")?.as_str()?.to_owned();
-        Some(Caller { username, revision: claims.get("revision")?.as_f64()? as u64 })
+        Claims::from_json(&claims)
     }
 
     /// Whether the key files have changed and cannot be loaded.
@@ -187,6 +233,12 @@ fn read_file(path: &Path) -> Result<Vec<u8>, KeyError> {
 mod tests {
     use super::*;
 
+    impl Jwt {
+        fn caller(&self, token: &str) -> Option<Caller> {
+            self.verify(token).map(|claims| claims.caller)
+        }
+    }
+
     fn options(method: &str, private: Option<&str>, public: Option<&str>) -> JwtOptions {
         let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/test_keys");
         let path = |name: &str| directory.join(name);
@@ -230,13 +282,13 @@ mod tests {
         ];
         for (method, private, public) in rows {
             let signing = jwt(method, Some(private), public);
-            let token = signing.sign("alice", 7).expect("the token can be signed");
+            let token = signing.sign("alice", 7, b"hash").expect("the token can be signed");
             let alice = Some(Caller { username: "alice".to_owned(), revision: 7 });
             assert_eq!(signing.caller(&token), alice, "{method} with {private}");
             if public.is_some() {
                 let verifying = jwt(method, None, public);
                 assert_eq!(verifying.caller(&token), alice, "{method} with {public:?}");
-                assert_eq!(verifying.sign("alice", 7), Err(Error::VerifyOnly));
+                assert_eq!(verifying.sign("alice", 7, b"hash"), Err(Error::VerifyOnly));
             }
         }
     }
@@ -244,13 +296,13 @@ mod tests {
     #[test]
     fn tampered_or_wrongly_signed_token_is_rejected() {
         let rsa = jwt("RS256", Some("rsa.pem"), None);
-        let token = rsa.sign("alice", 7).unwrap();
+        let token = rsa.sign("alice", 7, b"hash").unwrap();
         let parts: Vec<&str> = token.split('.').collect();
         let claims = URL_SAFE_NO_PAD.encode(r#"{"revision":7,"username":"root"}"#);
         let alg_none_header = URL_SAFE_NO_PAD.encode(r#"{"alg":"none","typ":"JWT"}"#);
-        let hmac = jwt("HS256", Some("rsa.pub.pem"), None).sign("root", 7).unwrap();
-        let other = jwt("RS256", Some("other.pem"), None).sign("root", 7).unwrap();
-        let pss = jwt("PS256", Some("rsa.pem"), None).sign("root", 7).unwrap();
+        let hmac = jwt("HS256", Some("rsa.pub.pem"), None).sign("root", 7, b"hash").unwrap();
+        let other = jwt("RS256", Some("other.pem"), None).sign("root", 7, b"hash").unwrap();
+        let pss = jwt("PS256", Some("rsa.pem"), None).sign("root", 7, b"hash").unwrap();
         for invalid in [
             format!("{}.{claims}.{}", parts[0], parts[2]),
             format!("{alg_none_header}.{}.{}", parts[1], parts[2]),
@@ -340,12 +392,12 @@ mod tests {
             ttl: Duration::from_secs(60),
         };
         let jwt = Jwt::new(options).unwrap();
-        let token = jwt.sign("alice", 7).unwrap();
+        let token = jwt.sign("alice", 7, b"hash").unwrap();
         fs::write(&path, "another").unwrap();
         jwt.reload_changed_keys(Instant::now() + RELOAD_INTERVAL);
         wait_for_reload(&jwt);
         assert_eq!(jwt.caller(&token), None);
-        let token = jwt.sign("alice", 7).unwrap();
+        let token = jwt.sign("alice", 7, b"hash").unwrap();
         fs::write(&path, "").unwrap();
         jwt.reload_changed_keys(Instant::now() + 2 * RELOAD_INTERVAL);
         wait_for_reload(&jwt);
@@ -364,7 +416,7 @@ mod tests {
         // The good token must not expire during a long run.
         let ttl = Duration::from_hours(24 * 365);
         let jwt = Jwt::new(JwtOptions { ttl, ..options("HS256", Some("ec.pem"), None) }).unwrap();
-        let valid = jwt.sign("alice", 7).unwrap();
+        let valid = jwt.sign("alice", 7, b"hash").unwrap();
         let claims = valid.split('.').nth(1).and_then(|part| URL_SAFE_NO_PAD.decode(part).ok());
         let seeds = [valid.clone().into_bytes(), claims.unwrap()];
         let words =
@@ -372,6 +424,7 @@ mod tests {
         let target = etched_fuzz::Target::new(env!("CARGO_MANIFEST_DIR"), "jwt");
         target.seeds(seeds).dictionary(&words).bytes_max(1024).memory(64 << 10, 64).run(|input| {
             let token = String::from_utf8_lossy(input);
+            assert!(Claims::unverified(&token).is_some() || token != *valid);
             assert_eq!(jwt.caller(&token).is_some(), token == *valid, "{token}");
             let head = URL_SAFE_NO_PAD.encode(json!({ "alg": "HS256" }).to_string());
             let text = format!("{head}.{}", URL_SAFE_NO_PAD.encode(input));

@@ -22,7 +22,7 @@ mod password_cache;
 mod passwords;
 mod workers;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
@@ -35,7 +35,7 @@ pub use after_apply::SavedTokens;
 pub use config::{AuthConfig, JwtOptions, TokenKind};
 use credentials::fingerprint;
 pub use credentials::{Credentials, HasCredentials, NoCredentials};
-use jwt::Jwt;
+use jwt::{Claims, Jwt};
 pub use key::KeyError;
 pub use passwords::Passwords;
 use workers::WorkerPool;
@@ -80,6 +80,28 @@ impl TokenProvider {
             }
             TokenKind::Jwt(options) => Self::Jwt(Arc::new(Jwt::new(options.clone())?)),
         })
+    }
+}
+
+/// Keeps the JWT keys across the restarts within a process, because their files may have become unusable. Clones share
+/// the keys.
+#[derive(Clone, Default)]
+pub struct TokenKeys(Arc<OnceLock<Arc<Jwt>>>);
+
+impl TokenKeys {
+    /// Like [`TokenProvider::new`], but loads the keys only once.
+    ///
+    /// # Errors
+    /// As [`TokenProvider::new`].
+    pub fn provider(&self, config: &AuthConfig) -> Result<TokenProvider, KeyError> {
+        if let Some(jwt) = self.0.get() {
+            return Ok(TokenProvider::Jwt(Arc::clone(jwt)));
+        }
+        let provider = TokenProvider::new(config)?;
+        if let TokenProvider::Jwt(jwt) = &provider {
+            self.0.get_or_init(|| Arc::clone(jwt));
+        }
+        Ok(provider)
     }
 }
 
@@ -162,7 +184,10 @@ impl Auth {
                 let username = tokens.lock().lookup_user(prefix, now())?;
                 Some(Caller { username, revision })
             }
-            TokenProvider::Jwt(jwt) => jwt.caller(token),
+            TokenProvider::Jwt(jwt) => {
+                let claims = jwt.verify(token)?;
+                (!claims.has_other_password(&self.users)).then_some(claims.caller)
+            }
         }
     }
 
@@ -174,15 +199,19 @@ impl Auth {
         applied: u64,
         now: impl FnOnce() -> Duration,
     ) -> bool {
-        let TokenProvider::Simple(tokens) = &self.tokens else { return false };
-        if !self.is_enabled() {
-            return false;
-        }
-        let token = credentials.0.as_ref().and_then(|fields| fields.token.as_ref());
+        let fields = credentials.0.as_ref().filter(|_| self.is_enabled());
+        let token = fields.and_then(|fields| fields.token.as_ref());
         let text = token.and_then(|token| token.to_str().ok()).unwrap_or_default();
-        split_token(strip_bearer_prefix(text)).is_some_and(|(prefix, index)| {
-            index >= applied && tokens.lock().lookup_user(prefix, now()).is_none()
-        })
+        let text = strip_bearer_prefix(text);
+        match &self.tokens {
+            TokenProvider::Off => false,
+            TokenProvider::Simple(tokens) => split_token(text).is_some_and(|(prefix, index)| {
+                index >= applied && tokens.lock().lookup_user(prefix, now()).is_none()
+            }),
+            TokenProvider::Jwt(_) => Claims::unverified(text).is_some_and(|claims| {
+                claims.caller.revision > self.revision() && claims.has_other_password(&self.users)
+            }),
+        }
     }
 
     /// Checks that `caller` has permission for `action`.
@@ -235,7 +264,7 @@ impl Auth {
     ///
     /// # Errors
     /// [`Error::VerifyOnly`], [`Error::TooManyRequests`], [`Error::Stopped`]; [`Error::AuthFailed`] if tokens are
-    /// disabled.
+    /// disabled; [`Error::AuthOldRevision`] if users or roles have changed since `revision`.
     pub async fn token(
         &self,
         username: String,
@@ -246,8 +275,12 @@ impl Auth {
             TokenProvider::Off => Err(Error::AuthFailed),
             TokenProvider::Simple(_) => Ok(assigned),
             TokenProvider::Jwt(jwt) => {
+                let password = self.password(&username)?;
+                // A later hash may belong to another password than the one that was checked.
+                let hash = password.hash.filter(|_| password.revision == revision);
+                let hash = hash.ok_or(Error::AuthOldRevision)?;
                 let jwt = Arc::clone(jwt);
-                self.signing.run(move || jwt.sign(&username, revision)).await?
+                self.signing.run(move || jwt.sign(&username, revision, &hash)).await?
             }
         }
     }
@@ -275,6 +308,14 @@ mod tests {
         runtime.expect("the runtime builds").block_on(signed_concurrently());
     }
 
+    fn store_with_root() -> etched_auth_store::Store {
+        // The encoded user has the name and the role root.
+        let user = b"\x0a\x04root\x1a\x04root".to_vec().into();
+        let enabled = vec![1].into();
+        etched_auth_store::Store::restore([("authEnabled", enabled)], [("root", user)], [])
+            .expect("the rows are valid")
+    }
+
     async fn signed_concurrently() {
         let directory = tempfile::tempdir().expect("the temporary directory can be created");
         let key = directory.path().join("key");
@@ -286,7 +327,7 @@ mod tests {
             ttl: Duration::from_secs(60),
         };
         let config = AuthConfig { token: TokenKind::Jwt(options), ..AuthConfig::default() };
-        let users = Arc::new(Users::new(etched_auth_store::Store::default()));
+        let users = Arc::new(Users::new(store_with_root()));
         let auth = Auth::new(
             TokenProvider::new(&config).expect("the signing key is valid"),
             &config,
@@ -295,7 +336,7 @@ mod tests {
         let busy = auth.passwords.occupy(passwords::tests::threads()).await;
         let (gate, opened) = std::sync::mpsc::channel::<()>();
         let reading = tokio::task::spawn_blocking(move || opened.recv());
-        let token = auth.token("alice".to_owned(), String::new(), 7).await;
+        let token = auth.token("root".to_owned(), String::new(), auth.revision()).await;
         assert!(token.is_ok_and(|token| token.split('.').count() == 3));
         drop((busy, gate));
         assert!(reading.await.is_ok());

@@ -128,10 +128,8 @@ impl Builder {
         let action = "start the audit log".to_owned();
         let audit = self.audit.map(start).transpose();
         let audit = audit.map_err(|source| StartError::Io { action, source })?;
-        Ok((
-            self.config,
-            ExtraConfig { audit, join_secret: self.join_secret, memory_limit: self.memory_limit },
-        ))
+        let Self { config, join_secret, memory_limit, .. } = self;
+        Ok((config, ExtraConfig { audit, join_secret, memory_limit, ..ExtraConfig::default() }))
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use etched_apply::error::Error;
 use etched_auth_store::Action;
-use etched_authentication::{Credentials, TokenKind};
+use etched_authentication::Credentials;
 
 use crate::auth::callers::Authorizer;
 use crate::state::clock;
@@ -46,14 +46,12 @@ impl Authorizer {
         self.authorize(credentials, action).and(caught_up)
     }
 
-    /// Whether a log entry could invalidate the caller's authentication. No entry invalidates a certificate or a JWT.
+    /// Whether a log entry could invalidate the caller's authentication. No entry invalidates a certificate.
     pub fn may_lose_authentication(&self, credentials: &Credentials) -> bool {
         if !self.auth.is_enabled() {
             return self.may_have_auth();
         }
-        matches!(self.config.auth.token, TokenKind::Simple)
-            && !credentials.is_empty()
-            && credentials.certificate_user().is_none()
+        !credentials.is_empty() && credentials.certificate_user().is_none()
     }
 
     /// Waits for a read index.

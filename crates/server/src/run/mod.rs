@@ -8,6 +8,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use etched_api::kept_state::KeptState;
 use etched_api::serving::{abort_service, end_service};
 use etched_api::state::Frontend;
 use etched_audit::Audit;
-use etched_authentication::TokenProvider;
+use etched_authentication::TokenKeys;
 use etched_cluster::initial::ClusterState;
 use etched_datadir::error::StartError;
 use etched_member::auth::root_user;
@@ -73,6 +74,15 @@ pub(crate) struct ExtraConfig {
     pub(crate) audit: Option<Audit>,
     pub(crate) join_secret: Option<JoinSecret>,
     pub(crate) memory_limit: Option<usize>,
+    pub(crate) loaded: Loaded,
+}
+
+/// What the first start sets up for all restarts within the process, which must not fail on it. Clones share it.
+/// [`Ports`] keeps the certificates.
+#[derive(Clone, Default)]
+pub(crate) struct Loaded {
+    token_keys: TokenKeys,
+    has_locked_memory: Arc<AtomicBool>,
 }
 
 /// A member's threads.
@@ -253,7 +263,7 @@ pub(crate) fn start_on<D: Disk>(
     ports: &Ports,
     received: &ReceivedSnapshots,
     context: StartContext,
-    ExtraConfig { audit, join_secret, memory_limit }: ExtraConfig,
+    ExtraConfig { audit, join_secret, memory_limit, loaded }: ExtraConfig,
     handover: &mut Option<Handover>,
 ) -> Result<RunningMember, StartError> {
     let io = |action: &str| {
@@ -262,7 +272,7 @@ pub(crate) fn start_on<D: Disk>(
     };
     let (config, budgets) = memory_limit::apply_budgets(config, memory_limit);
     let has_log = etched_wal::exists(&disk, &config.paths().wal)?;
-    if !has_log {
+    if !has_log && context.joined.is_none() {
         root_user::check(&config)?;
     }
     if config.raise_open_files {
@@ -270,7 +280,9 @@ pub(crate) fn start_on<D: Disk>(
     }
     limits::warn_of_limits(&config);
     limits::warn_of_permissions(&config);
-    crate::system::lock_memory(&config)?;
+    if !loaded.has_locked_memory.swap(true, Ordering::Relaxed) {
+        crate::system::lock_memory(&config)?;
+    }
     let connection_limits = match handover {
         Some(Handover { network, .. }) => network.limits.clone(),
         None => ConnectionLimits::from_fd_limit(etched_net::descriptors::open_files_limit()),
@@ -301,7 +313,9 @@ pub(crate) fn start_on<D: Disk>(
         None => network_threads::limit(&config, budgets.limit),
     };
     memory_limit::report(&config, budgets, memory_limit, threads);
-    let tokens = TokenProvider::new(&config.auth)
+    let tokens = loaded
+        .token_keys
+        .provider(&config.auth)
         .map_err(|error| StartError::AuthToken(error.to_string()))?;
     let pins = disk.pins().cloned().unwrap_or_default();
     let open = |path: &Path, options| Storage::open_for_server(&pins, path, options);

@@ -4,7 +4,7 @@ mod monitor;
 mod port;
 
 use std::io;
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
 use etched_api::connection::Service;
@@ -55,6 +55,8 @@ fn warn_of_shared_ca(client: &PortTls, peer: &PortTls) {
 pub(crate) struct TlsSettings {
     client: Option<PortTls>,
     peer: Option<PortTls>,
+    /// Dials peers if `peer` is `None`. It is kept for restarts, because its CA file may have become unusable.
+    anonymous_client: Arc<OnceLock<Arc<etched_tls::Client>>>,
     /// The [`monitor`] thread exits when the last clone of this sender is dropped.
     _monitor: Option<mpsc::Sender<()>>,
 }
@@ -74,7 +76,7 @@ impl TlsSettings {
             warn_of_shared_ca(client, peer);
         }
         let ports = client.iter().chain(&peer).cloned().collect();
-        Ok(Self { client, peer, _monitor: monitor::start(ports) })
+        Ok(Self { client, peer, anonymous_client: Arc::default(), _monitor: monitor::start(ports) })
     }
 
     /// Creates the dialer for connections to other members.
@@ -82,11 +84,15 @@ impl TlsSettings {
     /// # Errors
     /// [`StartError::Tls`].
     pub(crate) fn peer_dialer(&self, config: &Config) -> Result<Dialer, StartError> {
-        let client = match self.peer.as_ref().and_then(|port_tls| port_tls.client.clone()) {
+        let client = self.peer.as_ref().and_then(|port_tls| port_tls.client.as_ref());
+        let client = match client.or(self.anonymous_client.get()) {
             Some(client) => client,
-            None => Arc::new(port::peer_tls_client(config, &config.peer_tls.info, false)?),
+            None => {
+                let client = port::peer_tls_client(config, &config.peer_tls.info, false)?;
+                self.anonymous_client.get_or_init(|| Arc::new(client))
+            }
         };
-        Ok(dialer(config, client))
+        Ok(dialer(config, Arc::clone(client)))
     }
 
     /// The state of the certificates for clients and for members, for the metrics.

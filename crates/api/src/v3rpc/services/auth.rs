@@ -180,8 +180,10 @@ impl Auth for AuthService {
                 tracing::info!("revision when password checked became stale; retrying");
                 continue;
             }
-            let token = self.member.auth.token(request.name, assigned, revision).await?;
-            return Ok(pb::AuthenticateResponse { header, token }.into());
+            let token = self.member.auth.token(request.name.clone(), assigned, revision).await;
+            if token != Err(Error::AuthOldRevision) {
+                return Ok(pb::AuthenticateResponse { header, token: token? }.into());
+            }
         }
     }
 
