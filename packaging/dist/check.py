@@ -147,6 +147,9 @@ def use(installed: Installation) -> float:
     assert seen == ["PUT", "color", "red", "PUT", "color", "blue"], f"the watch saw {seen}"
 
     installed.stop()
+    if installed.unprotected:
+        refused = subprocess.run(installed.unprotected, check=False, text=True, capture_output=True, timeout=60)
+        assert refused.returncode != 0 and "ALLOW_NONE_AUTHENTICATION" in refused.stderr, "the server did not refuse to start"
     installed.start()
     until("the value after a restart", lambda: "blue" in ctl("get", "color"))
     if installed.inside:

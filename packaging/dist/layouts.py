@@ -57,6 +57,7 @@ LAYOUTS = {
             # the server. Instead of localhost, it would announce the address of the container, which is of no use outside.
             "Env": [
                 "PATH=/usr/local/bin",
+                "ETCHED_DEFAULT_ALLOW_NONE_AUTHENTICATION=no",
                 f"ETCHED_DEFAULT_DATA_DIR=/{DATA}",
                 "ETCHED_DEFAULT_LISTEN_CLIENT_URLS=http://0.0.0.0:2379",
                 "ETCHED_DEFAULT_ADVERTISE_CLIENT_URLS=http://127.0.0.1:2379",

@@ -29,7 +29,7 @@ RELEASES = {"centos-7": 17, "bullseye": 31, "bookworm": 36}
 SYSTEMS = {"archive": ("centos-7", "bookworm"), "deb": ("bullseye", "bookworm"), "rpm": ("bullseye", "bookworm")}
 # For each processor, a package with glibc and nothing else.
 OLD_GLIBC = {"amd64": "sysroot_linux-64=2.17", "arm64": "sysroot_linux-aarch64=2.17"}
-# What many compose files set for Bitnami's image of etcd.
+# What many compose files set for Bitnami's image of etcd. The image does not start without the first one.
 COMPOSE_FILE = ("ALLOW_NONE_AUTHENTICATION=yes", "ETCD_ADVERTISE_CLIENT_URLS=http://localhost:2379")
 # What the checks need in a Debian system.
 ADDITIONS = "systemd,systemd-sysv,dbus,rpm"
@@ -53,6 +53,8 @@ class Installation:
     program: str = ""
     # The client that came with the server, if one did.
     client: tuple[str, ...] = ()
+    # A command for which the server must exit, because it would serve the network without authentication.
+    unprotected: tuple[str, ...] = ()
     # Runs a command in a system that has an init daemon; None if the server is no service.
     inside: Callable[..., str] | None = None
     # The process of that system.
@@ -261,6 +263,7 @@ def image(_: Stage, path: str, folder: str) -> Installation:
         data=f"{root}/{IMAGE_DATA}",
         began=began,
         command=("env", *config["Env"][1:], *COMPOSE_FILE, *command),
+        unprotected=("env", *config["Env"][1:], *command),
         client=in_root(root, "/usr/local/bin/etcdctl", user=config["User"]),
     )
 

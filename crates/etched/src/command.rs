@@ -13,7 +13,7 @@ use tracing::dispatcher::{self, Dispatch};
 use tracing::{error, info, warn};
 
 use crate::terminal::{default_format, print_err, print_out};
-use crate::{banner, help, proxies, start, starting, terminal, texts};
+use crate::{banner, help, image, proxies, start, starting, terminal, texts};
 use etched_cli::go_values::quote;
 use etched_config::arguments::{self, ArgumentError, hints};
 use etched_config::environment::{self, Environment, EnvironmentError};
@@ -148,6 +148,7 @@ pub fn plan(arguments: &[String], environment: &Environment) -> Plan {
 enum Failure {
     UnexpectedArgument(String),
     OldSetting(String),
+    DataDir(String),
     Source(SourceError),
     Settings(SettingsError),
 }
@@ -156,7 +157,7 @@ impl fmt::Display for Failure {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::UnexpectedArgument(word) => write!(out, "{} is not a valid flag", quote(word)),
-            Self::OldSetting(reason) => reason.fmt(out),
+            Self::OldSetting(reason) | Self::DataDir(reason) => reason.fmt(out),
             Self::Source(error) => error.fmt(out),
             Self::Settings(error) => error.fmt(out),
         }
@@ -220,6 +221,8 @@ fn settings(
 ) -> Result<Settings, Failure> {
     let mut settings = Settings::new(values, logging).map_err(Failure::Settings)?;
     settings.config.root_password = environment::root_password(environment);
+    settings.config.requires_authentication = image::requires_authentication(environment);
+    image::check_data_dir(&settings.config, environment).map_err(Failure::DataDir)?;
     Ok(settings)
 }
 

@@ -6,6 +6,7 @@
 pub mod banner;
 pub mod command;
 pub mod help;
+mod image;
 pub mod manual;
 mod proxies;
 mod signals;

@@ -2,4 +2,5 @@
 
 pub mod callers;
 mod current_rights;
+pub mod exposure;
 pub mod root_user;

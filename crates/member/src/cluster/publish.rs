@@ -12,7 +12,7 @@ use etched_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use prost::Message;
 use tokio::sync::watch;
 
-use crate::auth::root_user;
+use crate::auth::{exposure, root_user};
 use crate::lifecycle::Transition;
 use crate::state::background::wait_unless_stopped;
 use crate::state::config::Config;
@@ -32,7 +32,9 @@ pub fn attributes(config: &Config, member_id: MemberId) -> ClusterMemberAttrSetR
 /// Returns whether an unpublished member may serve requests from its local data. It may not while it is still joining,
 /// or while the root user has yet to be created.
 pub fn may_serve_without_quorum(member: &MemberState) -> bool {
-    member.cluster.read().member(member.member_id).is_some() && !root_user::is_missing(member)
+    member.cluster.read().member(member.member_id).is_some()
+        && !root_user::is_missing(member)
+        && exposure::refusal(member).is_none()
 }
 
 /// Proposes this member's attributes, retrying until the proposal succeeds or the server stops. Then creates the root
@@ -67,6 +69,9 @@ pub async fn run(member: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
             return;
         },
         _ = stopped.wait_for(|stop| *stop) => return,
+    }
+    if let Some(reason) = exposure::refusal(&member) {
+        return member.fail(&reason);
     }
     member.lifecycle.advance(Transition::Published);
 }

@@ -3,8 +3,6 @@
 //!
 //! None of these settings prevents startup, because each may be intentional.
 
-use std::net::IpAddr;
-
 use etched_proto::MemberId;
 
 use crate::state::cluster::SharedCluster;
@@ -62,17 +60,12 @@ pub fn unserved_peer_urls(member: &MemberState) -> Option<Vec<String>> {
 }
 
 fn listens_only_on_loopback(listeners: &[Listen], urls: &[String]) -> bool {
-    let is_loopback = |listener: &Listen| {
-        listener.host().is_some_and(|host| {
-            host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
-        })
-    };
     let is_remote = |url: &String| {
         url.split_once("://").is_some_and(|(scheme, address)| {
-            scheme.starts_with("http") && !is_loopback(&Listen::plain(address))
+            scheme.starts_with("http") && !Listen::plain(address).is_loopback()
         })
     };
-    !listeners.is_empty() && listeners.iter().all(is_loopback) && urls.iter().all(is_remote)
+    !listeners.is_empty() && listeners.iter().all(Listen::is_loopback) && urls.iter().all(is_remote)
 }
 
 #[cfg(test)]

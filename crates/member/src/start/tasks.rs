@@ -6,6 +6,7 @@ use etched_wal::disk::Disk;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::auth::exposure;
 use crate::cluster::proposer::Proposer;
 use crate::cluster::publish;
 use crate::cluster::version_monitor;
@@ -81,6 +82,7 @@ async fn run_jobs(member: &Arc<MemberState>) {
         async { raft.fail(upkeep::directories::run(ticker, store, threads).await) },
         upkeep,
         read_file,
+        exposure::monitor(member),
         auto_compaction::run(config.auto_compaction, reader, proposer),
         version_monitor::watch_version(config, proposer),
         version_monitor::watch_downgrade(config, proposer)

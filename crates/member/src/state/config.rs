@@ -4,6 +4,7 @@
 //! its own [`Config`]. This module does not validate the values.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -53,6 +54,13 @@ impl Listen {
         let ListenAddress::Tcp(address) = &self.place else { return None };
         let (host, _) = address.rsplit_once(':')?;
         Some(host.trim_start_matches('[').trim_end_matches(']').to_owned())
+    }
+
+    /// Whether this is a TCP address on the loopback interface.
+    pub(crate) fn is_loopback(&self) -> bool {
+        self.host().is_some_and(|host| {
+            host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+        })
     }
 }
 
@@ -284,6 +292,8 @@ pub struct Config {
     /// The root user's password, 1 to 72 bytes long. If it is set and the store is new or restored, the member enables
     /// authentication before serving clients. On another store that has never had authentication, the member stops.
     pub root_password: Option<RootPassword>,
+    /// Exit instead of serving other hosts without authentication or client certificates.
+    pub requires_authentication: bool,
     /// Raise the limit of open files of this process to the maximum that the system allows, as etcd does.
     pub raise_open_files: bool,
     /// After handling a termination signal, terminate the process with that same signal, as etcd does.
@@ -354,6 +364,7 @@ impl Default for Config {
             host_whitelist: None,
             auth: AuthConfig::default(),
             root_password: None,
+            requires_authentication: false,
             raise_open_files: true,
             exit_by_signal: true,
         }

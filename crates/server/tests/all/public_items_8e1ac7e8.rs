@@ -85,6 +85,7 @@ fn with_every_field(config: Config) -> Config {
         host_whitelist: is::<Option<Vec<String>>>(config.host_whitelist),
         auth: is::<AuthConfig>(config.auth),
         root_password: is::<Option<RootPassword>>(config.root_password),
+        requires_authentication: is::<bool>(config.requires_authentication),
         raise_open_files: is::<bool>(config.raise_open_files),
         exit_by_signal: is::<bool>(config.exit_by_signal),
     }

@@ -11,6 +11,7 @@ use etched_apply::raft_request::RequestKind;
 use etched_apply::response::{ApplyResponse, AuthResponse};
 use etched_auth_store::Action;
 use etched_authentication::{Credentials, Passwords};
+use etched_member::auth::exposure;
 use etched_member::state::member::MemberState;
 use etched_net::origin::CallContext;
 use etched_proto::etcdserverpb as pb;
@@ -258,6 +259,12 @@ impl Auth for AuthService {
         &self,
         _: Request<pb::AuthDisableRequest>,
     ) -> Reply<pb::AuthDisableResponse> {
+        // The member would exit afterwards, and so would all others with the same settings.
+        if exposure::exposed_address(&self.member.config).is_some() {
+            return Err(Status::failed_precondition(
+                "etched: this server requires authentication; restart all members with ALLOW_NONE_AUTHENTICATION=yes first",
+            ));
+        }
         Ok(pb::AuthDisableResponse { header: self.forward(RequestKind::AuthDisable).await? }.into())
     }
 
