@@ -61,11 +61,25 @@ func settings(values ...string) []string {
 	return flags
 }
 
+// plainPeers is the opt-out from peer TLS.
+const plainPeers = "auth.peer.secureTransport=false"
+
+// helmTemplate renders the chart without Kubernetes. That requires a choice for the peers, which the values can override.
+func helmTemplate(t testing.TB, values ...string) (string, error) {
+	t.Helper()
+	return helm(t, append([]string{"template", release, chartFolder(), "--set=" + plainPeers}, settings(values...)...)...)
+}
+
 // renderChart gives the objects that the chart has with these values.
 func renderChart(t testing.TB, values ...string) []Object {
 	t.Helper()
-	text, err := helm(t, append([]string{"template", release, chartFolder()}, settings(values...)...)...)
+	text, err := helmTemplate(t, values...)
 	require.NoError(t, err, "%v: %s", values, text)
+	return parseObjects(t, text)
+}
+
+func parseObjects(t testing.TB, text string) []Object {
+	t.Helper()
 	var objects []Object
 	for document := range strings.SplitSeq(text, "\n---\n") {
 		var object Object

@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -33,7 +34,7 @@ func TestHelmRefusesWhatWouldStopTheStoreOrLeaveItsDataBehind(t *testing.T) {
 		c.setMembers(true, true, true)
 		c.helmRefuses("The next number is 4", "upgrade", "replicaCount=5", "autoJoin=false")
 		c.helmRefuses("store-etcd-2 is still a member", "upgrade", "replicaCount=2")
-		c.helmRefuses("URLs of members cannot change", "upgrade", peerTLS)
+		c.helmRefuses("URLs of members cannot change", "upgrade", plainPeers)
 		c.helmRefuses("URLs of members cannot change", "upgrade", "nameOverride=config")
 		c.helmDoes("upgrade", "replicaCount=4")
 		c.expectCluster(4, "existing")
@@ -74,7 +75,7 @@ func TestTheCommandThatDeletesTheDataOfAStoreLeavesItsBackup(t *testing.T) {
 		c.helmDoes("install", "backup.enabled=true")
 		c.helmDoes("uninstall")
 		c.Get(c.Path("v1", "persistentvolumeclaims", fullName+"-backup"))
-		for resource, count := range map[string]int{"persistentvolumeclaims": 0, "configmaps": 1, "secrets": 1} {
+		for resource, count := range map[string]int{"persistentvolumeclaims": 0, "configmaps": 1, "secrets": 2} {
 			found := c.Get(query(c.Path("v1", resource), "labelSelector", command[1]))
 			require.Len(c, listAt(found, "items"), count, resource)
 		}
@@ -133,10 +134,13 @@ func (c *Case) helmRefuses(want, command string, values ...string) {
 // helm runs a command for the release in the body's namespace.
 func (c *Case) helm(command string, values ...string) (string, error) {
 	c.Helper()
-	config := c.kubeconfig(c, c.Namespace, c.admin)
-	args := []string{command, release, "--kubeconfig=" + config, "--namespace=" + c.Namespace}
-	if command != "uninstall" {
-		args = append(append(args, chartFolder()), settings(values...)...)
+	if command == "install" || command == "upgrade" {
+		values = append([]string{chartFolder()}, settings(values...)...)
 	}
-	return helm(c, args...)
+	return helm(c, slices.Concat([]string{command}, c.releaseFlags(), values)...)
+}
+
+// releaseFlags are the arguments that tell Helm the release, and where it is.
+func (c *Case) releaseFlags() []string {
+	return []string{release, "--kubeconfig=" + c.kubeconfig(c, c.Namespace, c.admin), "--namespace=" + c.Namespace}
 }

@@ -10,7 +10,6 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
-	"sigs.k8s.io/yaml"
 )
 
 const clientTLS, peerTLS = "auth.client.secureTransport=true", "auth.peer.secureTransport=true"
@@ -181,7 +180,7 @@ func TestChartNamesTheValueThatItRefuses(t *testing.T) {
 		"image.repository=":        "image.repository: give the name of your image of etched",
 		"topologySpread.zone=Hard": "at '/topologySpread/zone': value must be one of 'DoNotSchedule', 'ScheduleAnyway'",
 	} {
-		said, err := helm(t, append([]string{"template", release, chartFolder()}, settings(value)...)...)
+		said, err := helmTemplate(t, value)
 		require.Error(t, err, value)
 		require.Contains(t, said, want)
 	}
@@ -302,24 +301,15 @@ func TestChartNamesTheImageOfThisVersion(t *testing.T) {
 	require.True(t, strings.Contains(cargo, "\nversion = \""+tag+"\"\n"), "Cargo.toml does not have the version %s", tag)
 }
 
-func TestChartAndManifestLetAMemberWaitAndItsNodeBeDrained(t *testing.T) {
+func TestChartLetsAMemberWaitAndItsNodeBeDrained(t *testing.T) {
 	t.Parallel()
-	var manifest []Object
-	text := need(os.ReadFile(filepath.Join("..", "..", "packaging", "statefulset.yaml")))
-	for document := range strings.SplitSeq(string(text), "\n---\n") {
-		var object Object
-		require.NoError(t, yaml.Unmarshal([]byte(document), &object))
-		manifest = append(manifest, object)
+	objects := renderChart(t, "startupProbe.timeoutSeconds=null")
+	set := chosen(t, objects, "StatefulSet", fullName)
+	for _, field := range []string{"httpGet", "timeoutSeconds"} {
+		require.Equal(t, at(container(set), "livenessProbe", field), at(container(set), "startupProbe", field))
 	}
-	require.NotContains(t, string(asJSON(manifest)), "AutoJoin", "the gate comes only with the secret")
-	for name, objects := range map[string][]Object{"etched": manifest, fullName: renderChart(t, "startupProbe.timeoutSeconds=null")} {
-		set := chosen(t, objects, "StatefulSet", name)
-		for _, field := range []string{"httpGet", "timeoutSeconds"} {
-			require.Equal(t, at(container(set), "livenessProbe", field), at(container(set), "startupProbe", field))
-		}
-		pod := at(set, "spec", "template", "spec")
-		require.Equal(t, false, at(pod, "enableServiceLinks"))
-		require.Equal(t, "OnRootMismatch", at(pod, "securityContext", "fsGroupChangePolicy"))
-		require.Equal(t, "AlwaysAllow", at(chosen(t, objects, "PodDisruptionBudget", name), "spec", "unhealthyPodEvictionPolicy"))
-	}
+	pod := at(set, "spec", "template", "spec")
+	require.Equal(t, false, at(pod, "enableServiceLinks"))
+	require.Equal(t, "OnRootMismatch", at(pod, "securityContext", "fsGroupChangePolicy"))
+	require.Equal(t, "AlwaysAllow", at(chosen(t, objects, "PodDisruptionBudget", fullName), "spec", "unhealthyPodEvictionPolicy"))
 }

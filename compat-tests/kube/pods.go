@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"encoding/base64"
 	"fmt"
 	"net/http"
 	"os"
@@ -21,6 +22,9 @@ import (
 
 // podsMax is how many pods have an address.
 const podsMax = 3
+
+// memberDomain follows the name of a pod in its DNS name.
+const memberDomain = "." + fullName + "-headless.default.svc.cluster.local"
 
 // pods are the members that the chart describes. They run as processes, without a kubelet, in a network of the test:
 //
@@ -46,8 +50,7 @@ func withPods(t *testing.T, body func(p *pods)) {
 		hosts := "127.0.0.1 localhost\n"
 		for number := range podsMax {
 			harness.AddAddress(t, number, podAddress(number))
-			hosts += fmt.Sprintf("%s %s.%s-headless.default.svc.cluster.local %s.default.svc\n",
-				podAddress(number), podName(number), fullName, fullName)
+			hosts += fmt.Sprintf("%s %s %s.default.svc\n", podAddress(number), podName(number)+memberDomain, fullName)
 		}
 		file := filepath.Join(p.dir, "hosts")
 		require.NoError(t, os.WriteFile(file, []byte(hosts), 0o644))
@@ -63,8 +66,21 @@ func podAddress(number int) string { return fmt.Sprintf("10.0.0.%d", number+1) }
 // apply takes the chart with these values. It changes nothing in pods that run.
 func (p *pods) apply(values ...string) {
 	p.Helper()
-	p.objects = renderChart(p, values...)
+	p.take(renderChart(p, values...))
+}
+
+// take makes these objects the current ones, and writes the files of their Secrets and Certificates.
+func (p *pods) take(objects []Object) {
+	p.Helper()
+	p.objects = objects
 	for _, object := range p.objects {
+		if files, hasFiles := object["data"].(Object); hasFiles && textAt(object, "kind") == "Secret" {
+			folder := p.secret(textAt(object, "metadata", "name"))
+			require.NoError(p, os.MkdirAll(folder, 0o755))
+			for name, text := range files {
+				require.NoError(p, os.WriteFile(filepath.Join(folder, name), need(base64.StdEncoding.DecodeString(text.(string))), 0o644))
+			}
+		}
 		folder := p.secret(textAt(object, "spec", "secretName"))
 		if _, err := os.Stat(folder); textAt(object, "kind") == "Certificate" && err != nil {
 			p.issue(object, folder)
@@ -97,6 +113,7 @@ func (p *pods) start(numbers ...int) {
 		set := chosen(p, p.objects, "StatefulSet", fullName)
 		require.Equal(p, []any{"etched"}, at(container(set), "command"))
 		environment, _ := p.environment(set, podName(number), podAddress(number), p.volume(number))
+		environment = append(environment, harness.NonrootVariables(p)...)
 		p.running[number] = p.launch(podName(number), &process{program: harness.Binary("etched"), env: environment})
 	}
 }

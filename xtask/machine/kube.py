@@ -112,8 +112,10 @@ def verify_members(plane: ControlPlane, ledger: Ledger) -> str:
 
 
 def chart_install(plane: ControlPlane) -> str:
-    """The members form a store without a restart, and it needs the password."""
+    """The members form a store without a restart, and it needs the password. They use TLS among themselves."""
     summary = verify_members(plane, write_keys(plane))
+    for peer in member(plane, 0).call("cluster/member/list")["members"]:
+        expect(peer["peerURLs"][0].startswith("https://"), f"{peer['name']} has no peer TLS")
     for name, pod in plane.ready_pods().items():
         expect(not Client(host=pod["status"]["podIP"]).is_serving(), f"{name} serves without a password")
         expect(pod["status"]["containerStatuses"][0]["restartCount"] == 0, f"{name} was restarted")

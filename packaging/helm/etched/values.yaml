@@ -54,7 +54,8 @@ auth:
     # README.md.
     existingSecret: ""
   rbac:
-    # Creates the root user, and enables authentication before the first client is served.
+    # Creates the root user, and enables authentication before the first client is served. With `false`,
+    # every client has full access.
     create: true
     # The root password. By default, the chart generates one and keeps it across upgrades. To change it later, first run
     # `etcdctl user passwd root`.
@@ -74,9 +75,10 @@ auth:
     # The cert-manager issuer to use, as `{name: ..., kind: ClusterIssuer}`. By default, the chart creates its own CA.
     issuerRef: {}
   peer:
-    # Enables TLS between members. Only peers with a certificate signed by the CA in `ca.crt` can connect. This value
-    # cannot be changed after installation.
-    secureTransport: false
+    # Whether members use TLS, and accept only peers with a certificate of their CA. By default, a new cluster does, with
+    # a certificate that Helm generates, and an existing cluster stays as it is. `true` uses cert-manager if it is
+    # installed. TLS cannot be turned on or off after installation. See "Peers" in README.md.
+    secureTransport: ""
     # Each member generates a self-signed certificate. This encrypts the connections, but does not authenticate peers.
     useAutoTLS: false
     # Like `auth.client.existingSecret`, but for the peer certificate.

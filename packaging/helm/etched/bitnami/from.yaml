@@ -6,6 +6,8 @@ holdClusterVersion: true
 initialClusterState: existing
 # Bitnami's chart keeps all history by default.
 autoCompactionRetention: "0"
+# Bitnami's members use no peer TLS by default.
+auth: {peer: {secureTransport: false}}
 # Only this user can read the files.
 podSecurityContext: {runAsUser: 1001, runAsGroup: 1001, fsGroup: 1001}
 # Bitnami's pods may share a node, and their volumes may be bound to it.

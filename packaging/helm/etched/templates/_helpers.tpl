@@ -171,8 +171,7 @@ no secret if they do not need one.
 */}}
 {{- define "etched.joinSource" -}}
 {{- $rbac := .Values.auth.rbac -}}
-{{- $peer := .Values.auth.peer -}}
-{{- $hasOwnCA := and $peer.secureTransport (not (or $peer.useAutoTLS $peer.existingSecret $peer.issuerRef)) -}}
+{{- $hasOwnCA := eq (include "etched.peerSource" .) "cert-manager" -}}
 {{- $mayJoin := or (ne (toString .Values.autoJoin) "false") (list .Values.extraArgs .Values.extraEnvVars | toJson | regexMatch "(?i)feature.gates|config.file") -}}
 {{- if (.Values.auth.join | default dict).existingSecret -}}
 given
@@ -200,14 +199,27 @@ chart
 {{- define "etched.certificateSecret" -}}
 {{- $root := index . 0 -}}
 {{- $side := index . 1 -}}
+{{- if and (eq $side "peer") (eq (include "etched.peerSource" $root) "generated") -}}
+{{ include "etched.generatedSecret" $root }}
+{{- else -}}
 {{ (index $root.Values.auth $side).existingSecret | default (printf "%s-%s-tls" (include "etched.fullname" $root) $side) }}
+{{- end -}}
+{{- end -}}
+
+{{/* The DNS names of at least five members as a YAML list, so that scaling up does not change a certificate. */}}
+{{- define "etched.certifiedMembers" -}}
+{{- $names := list -}}
+{{- range until (max 5 (int .Values.replicaCount) | int) -}}
+{{- $names = append $names (printf "%s-%d.%s" (include "etched.fullname" $) . (include "etched.domain" $)) -}}
+{{- end -}}
+{{ toYaml $names }}
 {{- end -}}
 
 {{/* The server's environment variables, excluding `extraEnvVars`. */}}
 {{- define "etched.environment" -}}
 {{- $domain := include "etched.domain" . -}}
 {{- $client := .Values.auth.client.secureTransport | ternary "https" "http" -}}
-{{- $peer := .Values.auth.peer.secureTransport | ternary "https" "http" -}}
+{{- $peer := include "etched.peerScheme" . -}}
 - name: ETCD_NAME
   valueFrom: {fieldRef: {fieldPath: metadata.name}}
 - name: ETCD_DATA_DIR
@@ -263,7 +275,7 @@ chart
 {{- if .Values.auth.peer.useAutoTLS }}
 - name: ETCD_PEER_AUTO_TLS
   value: "true"
-{{- else if .Values.auth.peer.secureTransport }}
+{{- else if eq $peer "https" }}
 - name: ETCD_PEER_CERT_FILE
   value: /etc/etcd/peer/tls.crt
 - name: ETCD_PEER_KEY_FILE
@@ -272,6 +284,11 @@ chart
   value: "true"
 - name: ETCD_PEER_TRUSTED_CA_FILE
   value: /etc/etcd/peer/ca.crt
+{{- end }}
+{{- if eq (include "etched.peerSource" .) "generated" }}
+{{- /* This CA has signed only one certificate. Comparing addresses would reject a restarted pod until DNS caches expire. */}}
+- name: ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION
+  value: "true"
 {{- end }}
 {{- if include "etched.bitnamiKey" . }}
 - name: ETCD_AUTH_TOKEN
@@ -283,5 +300,8 @@ chart
     secretKeyRef:
       name: {{ include "etched.passwordSecret" . }}
       key: {{ include "etched.passwordKey" . }}
+{{- else }}
+- name: ALLOW_NONE_AUTHENTICATION
+  value: "yes"
 {{- end }}
 {{- end -}}

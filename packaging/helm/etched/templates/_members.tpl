@@ -13,7 +13,7 @@ The initial cluster in the format that the server expects:
 {{- define "etched.initialCluster" -}}
 {{- $full := include "etched.fullname" . -}}
 {{- $domain := include "etched.domain" . -}}
-{{- $scheme := .Values.auth.peer.secureTransport | ternary "https" "http" -}}
+{{- $scheme := include "etched.peerScheme" . -}}
 {{- $members := list -}}
 {{- range until (int .Values.replicaCount) -}}
 {{- $members = append $members (printf "%s-%d=%s://%s-%d.%s:2380" $full . $scheme $full . $domain) -}}
@@ -73,7 +73,7 @@ data cannot bootstrap a separate cluster.
 {{- $new := len $members -}}
 {{- if $old -}}
 {{- if ne (first $members) (first $found.members) -}}
-{{- printf "auth.peer.secureTransport, clusterDomain, nameOverride, fullnameOverride: the names and URLs of members cannot change. The first member is %s, and would become %s. To migrate to a new cluster, see \"TLS\" in the chart's README." (first $found.members) (first $members) | fail -}}
+{{- printf "auth.peer.secureTransport, clusterDomain, nameOverride, fullnameOverride: the names and URLs of members cannot change. The first member is %s, and would become %s. To migrate to a new cluster, see \"Peers\" in the chart's README." (first $found.members) (first $members) | fail -}}
 {{- end -}}
 {{- if and (ne $old $new) (not $found.serves) -}}
 {{- printf "replicaCount: the volumes belong to a cluster with replicaCount=%d, and none of its members is ready. Keep that value until all members are ready. To start with no data, run `helm uninstall` and delete the volumes. See \"Uninstall\" in the chart's README." $old | fail -}}
@@ -101,8 +101,9 @@ data cannot bootstrap a separate cluster.
 {{- define "etched.checkValues" -}}
 {{- range $side := list "client" "peer" -}}
 {{- $auth := index $.Values.auth $side -}}
+{{- $isPlain := eq $side "peer" | ternary (eq (include "etched.peerSource" $) "none") (not $auth.secureTransport) -}}
 {{- range list "enableAuthentication" "existingSecret" "issuerRef" "useAutoTLS" -}}
-{{- if and (get $auth .) (not $auth.secureTransport) -}}
+{{- if and (get $auth .) $isPlain -}}
 {{- printf "auth.%s.%s: this value needs auth.%s.secureTransport=true. Otherwise, connections do not use TLS." $side . $side | fail -}}
 {{- end -}}
 {{- end -}}

@@ -1,8 +1,8 @@
 {{- $full := include "etched.fullname" . }}
-{{- $domain := include "etched.domain" . }}
+{{- $isPeerIssued := has (include "etched.peerSource" .) (list "issuer" "cert-manager") }}
 {{- range $side := list "client" "peer" }}
 {{- $auth := index $.Values.auth $side }}
-{{- if and $auth.secureTransport (not $auth.existingSecret) (not $auth.useAutoTLS) }}
+{{- if eq $side "peer" | ternary $isPeerIssued (and $auth.secureTransport (not $auth.existingSecret)) }}
 {{- $authority := printf "%s-%s-ca" $full $side }}
 {{- if not $auth.issuerRef }}
 ---
@@ -48,10 +48,7 @@ spec:
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
   usages: [digital signature, key encipherment, server auth, client auth]
   dnsNames:
-    # List at least five members, so that scaling up does not change the certificate.
-    {{- range until (max 5 (int $.Values.replicaCount) | int) }}
-    - {{ $full }}-{{ . }}.{{ $domain }}
-    {{- end }}
+    {{- include "etched.certifiedMembers" $ | nindent 4 }}
     {{- if eq $side "client" }}
     {{- range list "" (printf ".%s" $.Release.Namespace) (printf ".%s.svc" $.Release.Namespace) (printf ".%s.svc.%s" $.Release.Namespace $.Values.clusterDomain) }}
     - {{ $full }}{{ . }}

@@ -3,6 +3,7 @@
 {{- include "etched.checkRestore" . }}
 {{- include "etched.checkBitnami" . }}
 {{- include "etched.checkChange" . }}
+{{- include "etched.checkPeers" . }}
 # Bootstrap settings for members without data. Members with data ignore them, so a change does not restart any pod.
 apiVersion: v1
 kind: ConfigMap
@@ -13,6 +14,7 @@ metadata:
 data:
   ETCD_INITIAL_CLUSTER: {{ include "etched.initialCluster" . }}
   ETCD_INITIAL_CLUSTER_STATE: {{ include "etched.clusterState" . }}
+  peerCertificate: {{ include "etched.peerSource" . }}
   {{- if include "etched.restoring" . }}
   restored: {{ (include "etched.found" . | fromYaml).restored | quote }}
   restoring: {{ include "etched.restoring" . | quote }}

@@ -1,5 +1,5 @@
-{{- $sides := list -}}
-{{- range list "client" "peer" }}{{ if and (index $.Values.auth .).secureTransport (not (index $.Values.auth .).useAutoTLS) }}{{ $sides = append $sides . }}{{ end }}{{ end -}}
+{{- $sides := .Values.auth.client.secureTransport | ternary (list "client") list -}}
+{{- if not (has (include "etched.peerSource" .) (list "none" "auto")) }}{{ $sides = append $sides "peer" }}{{ end -}}
 {{- $annotations := dict "kubectl.kubernetes.io/default-container" "etcd" -}}
 {{- if .Values.metrics.scrapeAnnotations -}}
 {{- $annotations = merge $annotations (include "etched.scrape" "2381" | fromYaml) -}}
@@ -80,8 +80,8 @@ spec:
         - name: {{ . }}-tls
           secret:
             secretName: {{ include "etched.certificateSecret" (list $ .) }}
-            # Allow the pod's group to read the private key.
-            defaultMode: 0440
+            # Allow the pod's group to read the private key. Without `fsGroup`, the files belong to root.
+            defaultMode: {{ ($.Values.podSecurityContext | default dict).fsGroup | empty | and (eq . "peer") (eq (include "etched.peerSource" $) "generated") | ternary "0444" "0440" }}
         {{- end }}
   {{- if .Values.persistence.enabled }}
   volumeClaimTemplates:
