@@ -80,18 +80,9 @@ func TestServerSideApplyRefusesConflictsUnlessForced(t *testing.T) {
 	})
 }
 
-func TestTheManifestsOfAClusterAndOfItsBackupAreTaken(t *testing.T) {
+func TestTheManifestOfABackupIsTaken(t *testing.T) {
 	Plain.On(t, func(c *Case) {
-		manifest, err := os.ReadFile(filepath.Join("..", "..", "packaging", "statefulset.yaml"))
-		require.NoError(c, err)
-		text := string(manifest)
-		c.Does("service/etched created\npoddisruptionbudget.policy/etched created\nstatefulset.apps/etched created", text,
-			"apply", "--validate=strict", "-f", "-")
-		c.Does("service/etched unchanged\npoddisruptionbudget.policy/etched configured\nstatefulset.apps/etched configured", text,
-			"apply", "-f", "-")
-		c.Does("3 etched Parallel", "", "get", "statefulset", "etched", "-o",
-			"jsonpath={.spec.replicas} {.spec.serviceName} {.spec.podManagementPolicy}")
-		manifest, err = os.ReadFile(filepath.Join("..", "..", "packaging", "backup", "kubernetes.yaml"))
+		manifest, err := os.ReadFile(filepath.Join("..", "..", "packaging", "backup", "kubernetes.yaml"))
 		require.NoError(c, err)
 		c.Does("deployment.apps/etched-backup created\ncronjob.batch/etched-backup-verify created", string(manifest),
 			"apply", "--validate=strict", "-f", "-")

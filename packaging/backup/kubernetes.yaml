@@ -1,6 +1,5 @@
-# Backs up the cluster from packaging/statefulset.yaml, or any other etcd cluster at the endpoints below. docs/BACKUP.md
-# explains the commands. Put the credentials for the object store and the cluster in the Secret `etched-backup`, for
-# example:
+# Backs up any etcd cluster at the endpoints below. docs/BACKUP.md explains the commands. Put the credentials for the
+# object store and the cluster in the Secret `etched-backup`, for example:
 #
 #   kubectl create secret generic etched-backup --from-literal=AWS_REGION=eu-central-1 \
 #     --from-literal=AWS_ACCESS_KEY_ID=... --from-literal=AWS_SECRET_ACCESS_KEY=...
