@@ -178,7 +178,10 @@ func TestKeyRestoreRespectsClusterLimitsAndSupportsSingleKey(t *testing.T) {
 		require.NoError(t, err)
 		require.Contains(t, b.must(t, "restore", append(restore, "--only-key", "/small1")...), "restored 1 key")
 		require.Empty(t, storedValue(src, "/small10"))
-		require.Contains(t, b.must(t, "restore", append(restore, "--prefix", "/")...), "restored 11 keys")
+		toolFailsWith(t, "add --allow-large-values", append([]string{"backup", "restore", "--from", b.place, "--prefix", "/"}, restore...)...)
+		require.Empty(t, storedValue(src, "/large"))
+		require.Contains(t, b.must(t, "restore", append(restore, "--prefix", "/small")...), "restored 10 keys")
+		require.Contains(t, b.must(t, "restore", append(restore, "--prefix", "/", "--allow-large-values")...), "restored 1 key")
 		require.Equal(t, large, storedValue(src, "/large"))
 		require.Contains(t, b.must(t, "restore", append(restore, "--prefix", "/")...), "nothing to restore")
 	}
@@ -208,7 +211,12 @@ func TestPrefixRestoreSkipsLockKeys(t *testing.T) {
 			require.Equal(t, value != "old", strings.Contains(output, "skip "+key), output)
 		}
 		require.Contains(t, b.must(t, "restore", append(restore, "--prefix", "/")...), "only the skipped keys differ")
-		b.must(t, "restore", append(restore, "--only-key", "/locks/released")...)
+		for key, value := range map[string]string{"/locks/released": "", "/locks/taken": "new", "/job/b2": "new"} {
+			toolFailsWith(t, "--allow-lock", append([]string{"backup", "restore", "--from", b.place, "--only-key", key}, restore...)...)
+			require.Equal(t, value, storedValue(src, key), key)
+		}
+		b.refuses(t, "--allow-lock needs --only-key", "restore", append(restore, "--prefix", "/", "--allow-lock")...)
+		b.must(t, "restore", append(restore, "--only-key", "/locks/released", "--allow-lock")...)
 		require.Equal(t, "old", storedValue(src, "/locks/released"))
 	})
 }
@@ -276,7 +284,7 @@ func TestBackupEncryptsToPublicKeysAndIsCheckedWithoutIdentity(t *testing.T) {
 		toolFailsWith(t, "is encrypted: add --recipient", "backup", "run", "--to", b.place, "--endpoints", src.Server.URL())
 		b.must(t, "prune")
 		require.Contains(t, b.must(t, "history", "secret-name", "--identity", identity), "+in a piece")
-		b.must(t, "restore", "--identity", identity, "--data-dir", data,
+		b.must(t, "restore", "--identity", identity, "--data-dir", data, "--bump-revision", "0",
 			"--initial-cluster", "default="+harness.AdvertisedPeer, "--initial-advertise-peer-urls", harness.AdvertisedPeer)
 		require.Equal(t, hashAt(t, src, last), hashAt(t, caseOn(t, harness.Start(t, harness.Etched, "--data-dir", data)), last))
 		t.Run("by the tool age", func(t *testing.T) {

@@ -176,6 +176,9 @@ func TestBackupStartsNewTimelineForRecreatedCluster(t *testing.T) {
 		encryptedRun := encrypted.started(t, balancer.url, "--recipient", publicAgeKey)
 		require.Contains(t, encryptedRun.stderr.String(), "starting a new timeline")
 		plainRun.saysInTheEnd("starting a new timeline", 1)
+		plainRun.saysInTheEnd("the cluster lost the data", 1)
+		plain.acceptLosses(t)
+		encrypted.acceptLosses(t)
 		last := plain.reaches(t, second)
 		encrypted.stores(t, last)
 		require.Contains(t, plain.must(t, "verify", "--endpoints", balancer.url), "the same hash")
@@ -190,29 +193,6 @@ func TestBackupStartsNewTimelineForRecreatedCluster(t *testing.T) {
 		plain.refuses(t, "has no base", "status")
 		plain.refuses(t, "has no base", "restore", "--data-dir", filepath.Join(t.TempDir(), "data"))
 	})
-}
-
-func TestRestoreAndStatusWarnIfTheServerRestartedEmpty(t *testing.T) {
-	harness.NeedsEtched(t)
-	t.Parallel()
-	b, first := inFolder(t), sourceOf(t, harness.Etched)
-	restore := func(args ...string) string {
-		return b.must(t, "restore", append(args, "--snapshot-file", filepath.Join(t.TempDir(), "snapshot"))...)
-	}
-	first.Put("/secret", "old")
-	balancer := laggingBalancerTo(t, first)
-	running := b.started(t, balancer.url)
-	require.NotContains(t, restore(), "warning")
-	require.NotContains(t, b.must(t, "status"), "revision fell")
-
-	balancer.switchTo(sourceOf(t, harness.Etched))
-	first.Server.Kill()
-	running.saysInTheEnd("stored a base", 2)
-	output := restore()
-	require.Contains(t, output, "warning: the cluster's revision fell from 2 to 1")
-	require.Contains(t, b.must(t, "status"), "warning: the cluster's revision fell from 2 to 1")
-	_, advice, _ := strings.Cut(output, "add --timeline ")
-	require.NotContains(t, restore("--timeline", strings.Fields(advice)[0]), "warning")
 }
 
 func TestBackupRecoversFromClockJumpAndWarnsOfAmbiguousTimes(t *testing.T) {
@@ -284,6 +264,7 @@ func TestBackupKeepsLastStateOfLostClusterForDailyRetention(t *testing.T) {
 		running.signal(syscall.SIGUSR1)
 		running.saysInTheEnd("stored a base", 2)
 		stop(t, running)
+		b.acceptLosses(t)
 		b.must(t, "prune", "--keep-hourly", "0", "--keep-daily", "1")
 		b.must(t, "restore", "--revision", last, "--data-dir", filepath.Join(t.TempDir(), "data"))
 		before := files(b.place)

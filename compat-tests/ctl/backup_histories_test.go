@@ -37,7 +37,8 @@ type backupHistory struct {
 	// A status that ends before this time says nothing about the present cluster.
 	since time.Time
 	// written is the time of the last put.
-	written time.Time
+	written      time.Time
+	isRebuilding bool
 }
 
 // BACKUP_HISTORIES is the number of histories for each server, and `run --seed` chooses the first seed.
@@ -84,6 +85,7 @@ func (h *backupHistory) injectFaults() {
 	h.random.Shuffle(len(names), func(i, j int) { names[i], names[j] = names[j], names[i] })
 	for _, name := range names {
 		h.Log(name)
+		h.isRebuilding = name == "rebuild"
 		faults[name]()
 		last := h.write()
 		harness.WithinSlowly(h, 2*patience, "health after "+name, func() bool {
@@ -104,6 +106,12 @@ func (h *backupHistory) status() int64 {
 	var status struct{ Revision int64 }
 	maxBehind := min(time.Since(h.since), time.Minute)
 	output, err := h.b.command("status", "--from", h.b.place, "-w", "json", "--max-behind", maxBehind.String()).Output()
+	// A rebuild loses the data on purpose.
+	if err != nil && h.isRebuilding {
+		for _, name := range h.b.abandoned(h.T) {
+			h.b.must(h.T, "prune", "--accept-loss", name)
+		}
+	}
 	if maxBehind <= 0 || err != nil {
 		return 0
 	}
@@ -201,8 +209,8 @@ func (h *backupHistory) rebuild() {
 func (h *backupHistory) restore() {
 	data := filepath.Join(h.TempDir(), "data")
 	to := string(h.cluster.Server.Kind)
-	output, err := h.b.command(append([]string{"restore", "--from", h.b.place, "-w", "json", "--to", to, "--data-dir", data, "--initial-cluster",
-		"default=" + harness.AdvertisedPeer, "--initial-advertise-peer-urls", harness.AdvertisedPeer}, h.decrypt...)...).Output()
+	output, err := h.b.command(append([]string{"restore", "--from", h.b.place, "-w", "json", "--to", to, "--data-dir", data,
+		"--bump-revision", "0", "--initial-cluster", "default=" + harness.AdvertisedPeer, "--initial-advertise-peer-urls", harness.AdvertisedPeer}, h.decrypt...)...).Output()
 	require.NoError(h, err)
 	var restored struct{ Revision int }
 	require.NoError(h, json.Unmarshal(output, &restored))

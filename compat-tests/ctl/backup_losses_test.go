@@ -123,6 +123,7 @@ func TestVerifyAllFailsForMissingMiddleTimeline(t *testing.T) {
 		src.Put("a", fmt.Sprint(number))
 		stop(t, b.started(t, src.Server.URL()))
 	}
+	b.acceptLosses(t)
 	b.must(t, "verify", "--all")
 	require.NoError(t, os.RemoveAll(filepath.Join(b.place, b.timelines(t)[1].Timeline)))
 	b.failsVerifyAll(t, "-0003 is missing")
@@ -146,6 +147,9 @@ func TestVerifyAllFailsForLostNewestTimelineAfterRestart(t *testing.T) {
 	for _, url := range urls {
 		duplicate := b.copied(t)
 		stop(t, duplicate.started(t, url))
+		if url == urls[1] {
+			duplicate.acceptLosses(t)
+		}
 		duplicate.must(t, "verify")
 		duplicate.failsVerifyAll(t, "-0002 is missing")
 		accepted := duplicate.copied(t)
@@ -196,6 +200,7 @@ func TestBackupDetectsLossOfChangesTimestampsOrTimeline(t *testing.T) {
 	damaged.failsVerifyAll(t, "are missing from the pieces, which were lost")
 
 	stop(t, b.started(t, sourceOf(t, harness.Etched).Server.URL()))
+	b.acceptLosses(t)
 	b.must(t, "verify", "--all")
 	damaged = b.copied(t)
 	require.NoError(t, os.RemoveAll(filepath.Join(damaged.place, b.timelines(t)[0].Timeline)))

@@ -37,7 +37,7 @@ func (b backups) served(t *testing.T, kind harness.Kind, revision int64) *Case {
 	if kind == harness.Etched {
 		to = "etched"
 	}
-	b.must(t, "restore", "--revision", strconv.FormatInt(revision, 10), "--to", to, "--data-dir", data,
+	b.must(t, "restore", "--revision", strconv.FormatInt(revision, 10), "--to", to, "--data-dir", data, "--bump-revision", "0",
 		"--initial-cluster", "default="+harness.AdvertisedPeer, "--initial-advertise-peer-urls", harness.AdvertisedPeer)
 	return caseOn(t, harness.Start(t, kind, "--data-dir", data))
 }

@@ -192,7 +192,7 @@ func (b backups) restoresTo(t *testing.T, seed int64, told toldHash) bool {
 	t.Helper()
 	data := filepath.Join(t.TempDir(), "data")
 	defer os.RemoveAll(data)
-	b.must(t, "restore", "--revision", fmt.Sprint(told.revision), "--data-dir", data,
+	b.must(t, "restore", "--revision", fmt.Sprint(told.revision), "--data-dir", data, "--bump-revision", "0",
 		"--initial-cluster", "default="+harness.AdvertisedPeer, "--initial-advertise-peer-urls", harness.AdvertisedPeer)
 	server := harness.Start(t, harness.Etched, "--data-dir", data)
 	defer server.Kill()

@@ -21,6 +21,7 @@ import (
 // timeline is an item of `backup list -w json`.
 type timeline struct {
 	Timeline     string
+	IsAbandoned  bool
 	Ranges, Gaps []struct{ FirstRevision, LastRevision int64 }
 }
 
@@ -56,7 +57,12 @@ func TestABackupDoesNotContinueWithAnotherHistoryOfTheSameCluster(t *testing.T) 
 				}
 				running = b.run(t, other.Server.URL())
 				running.says("backing up cluster", 1)
+				running.says("stored a base", 1)
 				require.Contains(t, running.stderr.String(), "starting a new timeline")
+				// The deletion left no keys to lose.
+				if name != "after a deletion" {
+					b.acceptLosses(t)
+				}
 				b.matches(t, other, 2)
 				stop(t, running)
 				first := b.timelines(t)[0].Timeline

@@ -423,6 +423,8 @@ func TestARecoverySaysWhetherABackupIsNewer(t *testing.T) {
 		running = b.run(t, sourceOf(t, from.Server.Kind).Server.URL())
 		running.says("stored a base", 1)
 		stop(t, running)
+		toolFailsWith(t, "the cluster lost the data of timeline ", "recover", data, "--from", b.place)
+		b.acceptLosses(t)
 		if said, _, _ := execute(t, "etchedutl", "recover", data, "--from", b.place); !strings.Contains(said, "the backup may be newer: ") {
 			t.Errorf("beside a later timeline: %s", said)
 		}

@@ -309,7 +309,7 @@ func TestOlderEtcdDataRoundTripsViaCopySnapshotAndBackup(t *testing.T) {
 		backup := backups{place: pathOf("place")}
 		backup.run(t, etchedMember.Server.URL(), asRoot)
 		backup.stores(t, 2)
-		for _, command := range [][]string{{"snapshot", "restore", pathOf("file")}, {"backup", "restore", "--from", pathOf("place")}} {
+		for _, command := range [][]string{{"snapshot", "restore", pathOf("file")}, {"backup", "restore", "--from", pathOf("place"), "--bump-revision=0"}} {
 			data := pathOf(command[0])
 			etchedutlOutput(t, append(command, "--to", string(kind), "--data-dir", data, peer, "--initial-cluster=default="+harness.AdvertisedPeer)...)
 			rolledBack := securedSource(t, kind, "--data-dir", data)

@@ -290,6 +290,25 @@ tests:
         eval_time: 20m
         exp_samples: [{labels: '{alertname="EtcdBackupBehind", job="ended"}', value: 1}]
 
+  # One loss is accepted after the backup has moved to another pod. Another backup stops while its loss is open.
+  - name: a cluster has lost its data
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etcd", instance="a"}', values: 1x40}
+      - {series: 'etched_backup_abandoned_timelines{job="good"}', values: 0x40}
+      - {series: 'etched_backup_abandoned_timelines{job="accepted", instance="old"}', values: 0 1x9 stale}
+      - {series: 'etched_backup_abandoned_timelines{job="accepted", instance="new"}', values: _x11 0x29}
+      - {series: 'etched_backup_abandoned_timelines{job="stopped"}', values: 0 1x9 stale}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="EtcdClusterLostData", job="accepted"}', value: 1}
+          - {labels: '{alertname="EtcdClusterLostData", job="stopped"}', value: 1}
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="EtcdClusterLostData", job="stopped"}', value: 1}]
+
   # One backup stops permanently, and the other resumes after 25 hours.
   - name: a backup has ended more than a day ago
     interval: 1m

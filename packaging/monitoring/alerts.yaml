@@ -243,6 +243,20 @@ groups:
             backup's log to see what it is waiting for.
           runbook: docs/BACKUP.md#operation
 
+      # The alert keeps firing while the backup restarts, or is down for up to a day.
+      - alert: EtcdClusterLostData
+        expr: >-
+          max by (cluster, namespace, job) (etched_backup_abandoned_timelines) > 0
+          or max by (cluster, namespace, job) (last_over_time(etched_backup_abandoned_timelines[1d])) > 0
+          unless max by (cluster, namespace, job) (etched_backup_abandoned_timelines)
+        labels: {severity: critical}
+        annotations:
+          summary: The cluster has lost data that only its backup still has.
+          description: >-
+            The cluster started without its earlier data, for example on an empty volume. Restore that data, or accept
+            the loss. `etchedutl backup status` shows how.
+          runbook: docs/RESTORE.md#the-cluster-lost-its-data
+
       # Data integrity and certificates.
       - alert: EtcdCorrupt
         expr: sum without (grpc_method, grpc_service, grpc_type) (increase(grpc_server_handled_total{grpc_code="DataLoss"}[10m])) > 0

@@ -8,7 +8,7 @@ use etched_mvcc::Revision;
 use crate::changes::{self, ChangeReader, KeyRange};
 use crate::clock::PieceOrder;
 use crate::error::Error;
-use crate::format::{BaseContent, State};
+use crate::format::{BaseContent, PieceContent, State};
 use crate::names::{Millis, Piece, TimelineName};
 use crate::notes::Note;
 use crate::repository::Repository;
@@ -28,6 +28,8 @@ pub struct Backup {
     orphans: Vec<(TimelineName, TimelineName)>,
     /// Timelines that are missing or have lost all bases without being pruned, each with its end time.
     pub lost: BTreeMap<TimelineName, Millis>,
+    /// The highest revision of any timeline, including those that are not selected.
+    pub highest_revision: i64,
     /// The timeline name that was passed to [`Self::select_timeline`], if any.
     selected_timeline: Option<String>,
 }
@@ -84,7 +86,9 @@ impl Backup {
                 *until = time.max(*until);
             }
         }
-        Ok(Self { repository, timelines, orphans, lost, selected_timeline: None })
+        let highest_revision =
+            timelines.iter().map(Timeline::highest_revision).max().unwrap_or_default();
+        Ok(Self { repository, timelines, orphans, lost, highest_revision, selected_timeline: None })
     }
 
     /// Lists the repository again.
@@ -112,6 +116,12 @@ impl Backup {
     /// Returns the end time and the name of each timeline that has at least one base snapshot.
     fn timeline_ends(&self) -> impl Iterator<Item = (Millis, TimelineName)> {
         self.timelines.iter().filter_map(|timeline| Some((timeline.time_range()?.1, timeline.name)))
+    }
+
+    /// Returns the timeline with a base that ends last. Unlike [`Self::newest`], it accepts overlapping timelines.
+    pub fn last_written(&self) -> Option<&Timeline> {
+        let (_, name) = self.timeline_ends().max()?;
+        self.timelines.iter().find(|timeline| timeline.name == name)
     }
 
     /// Stores marker objects (notes) that link a new timeline to the earlier timelines, so that a reader can detect the
@@ -229,8 +239,8 @@ impl Backup {
     /// Returns the timeline that holds the cluster's current data, among those that `predicate` accepts.
     ///
     /// # Errors
-    /// [`Error::NoBase`], [`Error::TwoTimelines`], [`Error::NewestIsMissing`] and [`Error::NewestHasNoBase`]. It never
-    /// falls back to older data silently.
+    /// [`Error::NoBase`], [`Error::TwoTimelines`], [`Error::NewestIsMissing`], [`Error::NewestHasNoBase`] and
+    /// [`Error::Abandoned`]. It never falls back to older data, or passes over lost data, silently.
     pub fn current_timeline(
         &self,
         predicate: impl Fn(&Timeline) -> bool,
@@ -249,7 +259,7 @@ impl Backup {
             self.timelines.iter().filter(|other| other.bases.is_empty() && predicate(other));
         match without_base.rfind(is_later) {
             Some(other) => Err(Error::NewestHasNoBase { newest: other.name, older: newest.name }),
-            None => Ok(newest),
+            None => self.check_abandoned(newest).map(|()| newest),
         }
     }
 
@@ -401,6 +411,27 @@ impl Backup {
             }
         }
         Ok((users[0] != users[1]).then_some(after.time))
+    }
+
+    /// Returns the contents of the timeline's last piece, or empty contents if it has no pieces.
+    /// If the piece is encrypted, only the fingerprint is returned.
+    pub(crate) async fn last_piece(&self, timeline: &Timeline) -> Result<PieceContent, Error> {
+        let last = timeline.pieces.iter().max_by_key(|piece| (piece.end, piece.until));
+        let Some(piece) = last else { return Ok(PieceContent::default()) };
+        let name = format!("{}/changes/{piece}", timeline.name);
+        let content = match piece.checksum {
+            None => self.repository.read(&name).await,
+            Some(_) => self
+                .repository
+                .fingerprint(&name)
+                .await
+                .map(|fingerprint| PieceContent { fingerprint, ..PieceContent::default() }),
+        };
+        match content {
+            // Another writer has just merged the piece, which shows that it is still backing up the cluster.
+            Err(Error::Missing { .. }) => Ok(PieceContent::default()),
+            content => content,
+        }
     }
 
     /// Returns the last record of unversioned state (members, alarms, users and roles) at or before `revision`, if any.

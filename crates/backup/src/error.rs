@@ -28,6 +28,15 @@ pub enum Error {
         "the newest timeline {newest} is missing from the backup; to restore earlier data, add --timeline {older}"
     )]
     NewestIsMissing { newest: TimelineName, older: TimelineName },
+    #[error("the cluster lost the data of an earlier timeline, so timeline {later} lacks it")]
+    Abandoned {
+        repository: String,
+        /// Oldest first, and never empty.
+        abandoned: Vec<AbandonedTimeline>,
+        later: TimelineName,
+    },
+    #[error("the backup has no abandoned timeline {0:?}")]
+    NotAbandoned(String),
     #[error("there is no backup in {0}")]
     Empty(String),
     #[error("{0} contains other files, but no backup")]
@@ -73,6 +82,16 @@ pub enum Error {
     Database(#[from] etched_bolt::Error),
     #[error("cannot use the temporary files: {0}")]
     Io(#[from] io::Error),
+}
+
+/// A timeline whose data the cluster lost without a deliberate restore.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AbandonedTimeline {
+    pub name: TimelineName,
+    /// The last revision that can be restored.
+    pub revision: i64,
+    /// The last time at which the cluster was known to have that revision.
+    pub until: Millis,
 }
 
 /// Extracts the cause, without the request and retry details that the object store adds.

@@ -14,7 +14,7 @@
 //! | `bases/REVISION-FLOOR-TIME-ID.zst` | a base: the manifest of a full snapshot; FLOOR is its compact revision |
 //! | `snapshots/ID/NUMBER.zst` | a part: one chunk of that snapshot |
 //! | `states/REVISION-TIME.zst` | a state: members, alarms, users and roles, which a watch does not report |
-//! | `notes/KIND-...zst` | a note: a marker for revisions and timelines that must exist or are known to be absent |
+//! | `notes/KIND-...zst` | a note: a marker for data that must exist, is known to be absent, or was abandoned |
 //!
 //! Invariants:
 //! - Objects are written atomically and are immutable. An object's name states what it covers, so a listing reveals all
@@ -32,6 +32,7 @@
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 
+mod abandoned;
 mod backup;
 mod changes;
 mod check;
@@ -71,7 +72,7 @@ pub use check::{CheckDepth, Health, health};
 pub use difference::{Difference, differences};
 pub use directory::TargetServer;
 pub use encryption::Encryption;
-pub use error::Error;
+pub use error::{AbandonedTimeline, Error};
 pub use etched_proto::mvccpb::KeyValue;
 pub use format::{Auth, State};
 pub use gaps::{Gap, GapKind, gaps, uncertain_auth_ranges};

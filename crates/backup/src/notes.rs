@@ -24,6 +24,10 @@ pub(crate) enum Note {
     Stored { first: i64, last: i64 },
     /// This base was stored before the note was written. `prune` removes the note before the base.
     Base(Base),
+    /// The cluster lost this timeline's data without a deliberate restore.
+    Abandoned,
+    /// The cluster left this timeline without a loss, or the loss was resolved. `Abandoned` takes precedence.
+    Released,
 }
 
 impl fmt::Display for Note {
@@ -35,14 +39,19 @@ impl fmt::Display for Note {
             Self::Previous { time, timeline } => write!(f, "previous-{time}-{timeline}.zst"),
             Self::Stored { first, last } => write!(f, "stored-{first}-{last}.zst"),
             Self::Base(base) => write!(f, "base-{base}"),
+            Self::Abandoned => f.write_str("abandoned.zst"),
+            Self::Released => f.write_str("released.zst"),
         }
     }
 }
 
 impl Note {
     pub(crate) fn parse(name: &str) -> Option<Self> {
-        let (kind, rest) = name.strip_suffix(".zst")?.split_once('-')?;
+        let stem = name.strip_suffix(".zst")?;
+        let (kind, rest) = stem.split_once('-').unwrap_or((stem, ""));
         Some(match (kind, rest.split_once('-')) {
+            ("abandoned", None) if rest.is_empty() => Self::Abandoned,
+            ("released", None) if rest.is_empty() => Self::Released,
             ("pruned", None) => Self::Pruned(main_revision(rest)?),
             ("skipped", Some((first, last))) => {
                 Self::Skipped { first: first.parse().ok()?, last: main_revision(last)? }
@@ -67,7 +76,7 @@ impl Note {
             Self::Pruned(last) => Some((0, last)),
             Self::Skipped { first, last } | Self::Stored { first, last } => Some((first, last)),
             Self::Base(base) => Some((base.floor.max(1), base.revision)),
-            Self::Next { .. } | Self::Previous { .. } => None,
+            Self::Next { .. } | Self::Previous { .. } | Self::Abandoned | Self::Released => None,
         }
     }
 
@@ -140,6 +149,8 @@ mod tests {
                 Note::Base(Base { revision: 9, floor: 3, time: 1_800_000_000_000, id: 10 }),
             ),
             ("stored-3-9.zst", Note::Stored { first: 3, last: 9 }),
+            ("abandoned.zst", Note::Abandoned),
+            ("released.zst", Note::Released),
         ] {
             assert_eq!((Note::parse(name), &*note.to_string()), (Some(note), name));
         }

@@ -7,7 +7,7 @@
 //! Changes are kept from the last base before `now - hours`, so that any later point in time can be restored.
 //!
 //! The final state of a lost cluster is its most valuable restore point. The end of each timeline, and the last
-//! revision before each gap, are therefore kept as long as the daily bases.
+//! revision before each gap, are therefore kept as long as the daily bases. An abandoned timeline is kept whole.
 //!
 //! A listing can omit objects, so each timeline is listed twice. If a base or piece is missing, the objects after it
 //! are retained for the same time as if nothing were missing.
@@ -98,13 +98,24 @@ pub(crate) async fn prune_at(
     let mut pruned = Pruned::default();
     let mut damage = None;
     let horizon = keep.horizon(now);
+    let abandoned = backup.abandoned();
     for (at, timeline) in backup.timelines.iter().enumerate() {
+        if abandoned.iter().any(|old| old.name == timeline.name) {
+            if !is_dry_run {
+                backup.keep_abandoned(timeline).await?;
+            }
+            continue;
+        }
         let timeline = &mut timeline.clone();
         let relisted = timeline.relist(repository).await?;
         if is_listing_truncated(backup, timeline, horizon) {
             continue;
         }
         let is_last = !is_replaced(repository, timeline, &backup.timelines[at + 1..]).await?;
+        // Ask for the note by name, because both listings may have omitted it.
+        if !is_last && repository.exists(&Note::Abandoned.path(timeline.name)).await? {
+            continue;
+        }
         let old = find_expired(timeline, is_last, keep, now);
         if let Err(error) = check_replacement(repository, timeline.name, &old).await {
             damage = damage.or(Some(error));

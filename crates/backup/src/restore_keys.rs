@@ -8,8 +8,9 @@
 //! A transaction has no effect if any of its keys was modified after the revision that was read. Repeating the call
 //! then finds the remaining differences. Restored keys get new revisions.
 //!
-//! A transaction that the cluster rejects as too large is split. For a value that is too large for any transaction, the
-//! comparison and the put are separate requests, so a concurrent write between these requests is overwritten.
+//! A transaction that the cluster rejects as too large is split. A value that is too large for any transaction
+//! stops the restore, unless the plan allows it. Its comparison and its put are then separate requests, so a concurrent
+//! write between these requests is overwritten.
 //!
 //! Keys are reattached to their leases. An expired lease is granted again with its original ID and TTL, so the key
 //! expires unless a client renews the lease.
@@ -37,6 +38,8 @@ pub struct KeysPlan {
     pub preview_revision: Option<i64>,
     /// Whether to write the keys, instead of only reporting the differences.
     pub apply: bool,
+    /// Whether to write a value that is too large for a transaction.
+    pub allows_large_values: bool,
 }
 
 /// The result of restoring keys.
@@ -69,6 +72,11 @@ pub enum KeysError {
         key.escape_ascii()
     )]
     Changed { key: bytes::Bytes, revision: i64, restored_count: usize },
+    #[error(
+        "key \"{}\" is too large for a transaction, so restoring it could overwrite a concurrent write: stop its writers, compare again, and add --allow-large-values; keys that were restored before this one: {restored_count}",
+        key.escape_ascii()
+    )]
+    TooLarge { key: bytes::Bytes, restored_count: usize },
 }
 
 /// Compares the cluster's keys with those in `view`. Calls `choose` with each difference, in which `old` is the
@@ -89,6 +97,7 @@ pub async fn restore_keys(
     let mut batch = Batch {
         session,
         view,
+        allows_large_values: plan.allows_large_values,
         changes: Vec::new(),
         bytes: 0,
         restored_count: 0,
@@ -133,6 +142,7 @@ pub async fn restore_keys(
 struct Batch<'v> {
     session: Session,
     view: &'v View,
+    allows_large_values: bool,
     changes: Vec<Difference>,
     bytes: usize,
     /// Number of keys written by earlier transactions.
@@ -174,12 +184,16 @@ impl Batch<'_> {
             let batch = &self.changes[..count.min(self.changes.len())];
             match self
                 .session
-                .apply_differences(batch)
+                .apply_differences(batch, self.allows_large_values)
                 .await
                 .map_err(|error| KeysError::Stopped { restored_count, error })?
             {
                 TxnOutcome::Applied => {
                     self.restored_count += self.changes.drain(..batch.len()).len()
+                }
+                TxnOutcome::TooLarge if batch.len() == 1 => {
+                    let key = batch[0].kv().key.clone();
+                    return Err(KeysError::TooLarge { key, restored_count });
                 }
                 TxnOutcome::TooLarge => count = batch.len() / 2,
                 TxnOutcome::Conflict(key) => {

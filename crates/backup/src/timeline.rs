@@ -195,6 +195,14 @@ impl Timeline {
         (!self.notes.iter().any(is_pruned)).then_some(last)
     }
 
+    /// Returns the highest revision that the cluster is known to have reached, even if it cannot be restored.
+    pub(crate) fn highest_revision(&self) -> i64 {
+        let stored = self.moments().map(|piece| piece.end.main - 1);
+        let noted = self.notes.iter().filter_map(|note| Some(note.revisions()?.1));
+        let polled = self.states.iter().map(|state| state.revision);
+        stored.chain(noted).chain(polled).max().unwrap_or_default()
+    }
+
     /// The span with the newest revision.
     ///
     /// # Errors

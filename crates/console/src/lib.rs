@@ -47,7 +47,7 @@ use etched_status::Shell;
 use etched_tls::TlsInfo;
 use tokio::net::TcpListener;
 
-pub use lines::{differing_lines, readable};
+pub use lines::{differing_lines, is_secret, masked, masked_differing_lines, readable};
 
 use access::SessionAuth;
 use backup::Backup;

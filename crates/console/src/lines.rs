@@ -1,7 +1,7 @@
 //! Renders values and diffs as plain text for command-line output.
 
-use crate::difference::difference;
-use crate::view::{Extent, Format, View, view};
+use crate::difference::{Difference, difference, difference_of_values};
+use crate::view::{self, Extent, Format, View, view};
 
 fn shown(value: &[u8], format: Option<Format>) -> View {
     view(value, format, Extent::default())
@@ -11,6 +11,25 @@ fn shown(value: &[u8], format: Option<Format>) -> View {
 /// YAML.
 pub fn readable(value: &[u8]) -> String {
     shown(value, None).text
+}
+
+/// Whether the console treats a key's value as a Kubernetes Secret.
+pub fn is_secret(key: &[u8], value: &[u8]) -> bool {
+    view::is_secret(value, masking(key).has_secret_key)
+}
+
+fn masking(key: &[u8]) -> Extent {
+    Extent { masked: true, ..Extent::default() }.for_key(key)
+}
+
+/// Like [`readable`], but masks the data of a Secret.
+pub fn masked(key: &[u8], value: &[u8]) -> String {
+    view(value, None, masking(key)).text
+}
+
+/// Like [`differing_lines`], but masks the data of a Secret.
+pub fn masked_differing_lines(key: &[u8], old: &[u8], new: &[u8]) -> Vec<String> {
+    marked(difference_of_values(Some(old), Some(new), masking(key)))
 }
 
 /// Returns a line diff of two values, with context. Each line starts with `+`, `-`, a space, or `@` for omitted lines.
@@ -24,7 +43,11 @@ pub fn differing_lines(old: &[u8], new: &[u8]) -> Vec<String> {
         old_view = shown(old, formats);
         new_view = shown(new, formats);
     }
-    let lines = difference(&old_view.text, &new_view.text).lines.into_iter();
+    marked(difference(&old_view.text, &new_view.text))
+}
+
+fn marked(difference: Difference) -> Vec<String> {
+    let lines = difference.lines.into_iter();
     let line = |mark, text| match mark {
         '@' if text == "1" => "@ 1 equal line".to_owned(),
         '@' => format!("@ {text} equal lines"),

@@ -40,6 +40,7 @@ pub(super) struct Metrics {
     pub(super) gaps: Metric,
     pub(super) losses: Metric,
     pub(super) clock_steps: Metric,
+    abandoned: Metric,
     started: Metric,
     /// The time up to which all changes are stored, or 0 if this process has not stored anything.
     stored_until: Metric,
@@ -53,6 +54,14 @@ impl Metrics {
             self.stored_until.set(active.writer.until());
             self.revision.set(active.writer.end().main - 1);
         }
+    }
+
+    pub(super) fn set_abandoned(&self, timelines: usize) {
+        self.abandoned.set(i64::try_from(timelines).unwrap_or(i64::MAX));
+    }
+
+    pub(super) fn has_abandoned(&self) -> bool {
+        self.abandoned.get() > 0
     }
 
     fn render(&self) -> String {
@@ -76,6 +85,12 @@ impl Metrics {
                 until as f64 / 1000.0,
             ),
             ("revision", "gauge", "The last stored revision.", self.revision.get() as f64),
+            (
+                "abandoned_timelines",
+                "gauge",
+                "Timelines whose data the cluster lost, until that data is restored or the loss is accepted.",
+                self.abandoned.get() as f64,
+            ),
             (
                 "bases_total",
                 "counter",

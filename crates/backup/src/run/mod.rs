@@ -20,6 +20,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
+use crate::backup::Backup;
 use crate::clock::ClockStepDetector;
 use crate::encryption::Encryption;
 use crate::error::Error;
@@ -34,6 +35,7 @@ pub(crate) mod cluster;
 mod leases;
 mod metrics;
 mod open;
+mod origin;
 mod small_pieces;
 mod tasks;
 
@@ -453,6 +455,7 @@ impl<'t> BackupRunner<'t> {
         now: &Observation,
         was_disconnected: bool,
     ) -> Result<(), RunError> {
+        let mut report = Reporter { log: self.log, damages: 0, abandoned: 0 };
         if let Some(active) = &mut self.active {
             if was_disconnected {
                 // Request a new base, because a fingerprint does not cover passwords or old values.
@@ -468,20 +471,29 @@ impl<'t> BackupRunner<'t> {
                 raft_term: active.raft_term,
                 last_change: active.writer.last_change.as_ref(),
                 fingerprint: active.writer.fingerprint.as_ref().filter(|_| key_hashes.is_none()),
+                stored: was_disconnected.then_some((&self.repository, active.timeline)),
             };
             if now.cluster_id == active.timeline.cluster
                 && let Continuity::Continues(sample) = end.compare(session, now).await?
             {
                 active.key_hashes = sample.or(key_hashes);
                 active.resume_after_gap(&self.repository, now).await?;
+                // After a failure to list the backup, the next periodic check updates the metric.
+                if self.metrics.has_abandoned()
+                    && (was_disconnected || !self.was_logged_out)
+                    && let Ok(backup) = Backup::open(self.repository.clone()).await
+                {
+                    report.review_abandoned(&backup, active.timeline, session, now).await?;
+                    self.metrics.set_abandoned(report.abandoned);
+                }
                 return Ok(());
             }
             active.bases.finish(None);
         }
         self.tasks.abort();
-        let mut report = Reporter { log: self.log, damages: 0 };
         let active = open::open(&self.repository, session, now, &mut report).await?;
         self.metrics.losses.add(report.damages);
+        self.metrics.set_abandoned(report.abandoned);
         let end = active.writer.end().main - 1;
         let cluster = now.cluster_id;
         let timeline = active.timeline;

@@ -9,16 +9,19 @@ use super::RunError;
 use super::active_timeline::ActiveTimeline;
 use super::bases::BaseScheduler;
 use super::cluster::{ClusterError, Observation, Session};
+use super::origin::{judge_earlier, release_returned};
 use super::small_pieces::SmallPieces;
 use crate::backup::Backup;
+use crate::changes::KeyRange;
 use crate::clock::STEP_MIN;
 use crate::error::Error;
 use crate::fingerprint::KeyHashes;
-use crate::format::{BaseContent, Fingerprint, LastChange, PieceContent};
+use crate::format::{BaseContent, Fingerprint, LastChange};
 use crate::names::TimelineName;
 use crate::repository::Repository;
 use crate::snapshot::base_name;
 use crate::timeline::Timeline;
+use crate::view::View;
 use crate::writer::Writer;
 
 /// The state at the end of a timeline, for comparison with a live cluster.
@@ -28,6 +31,9 @@ pub(super) struct TimelineEnd<'e> {
     pub(super) raft_term: u64,
     pub(super) last_change: Option<&'e LastChange>,
     pub(super) fingerprint: Option<&'e Fingerprint>,
+    /// Where the timeline is stored. Set only if the backup was away long enough for the cluster to be replaced,
+    /// because the comparison may download a base.
+    pub(super) stored: Option<(&'e Repository, TimelineName)>,
 }
 
 pub(super) enum Continuity {
@@ -48,7 +54,7 @@ impl TimelineEnd<'_> {
         // Each revision requires at least one raft log entry. More new revisions than entries mean that a restore has
         // bumped the revision.
         let new_revisions = (now.revision + 1).abs_diff(self.revision.main);
-        if self.revision.main > 0 && new_revisions > session.raft_index().await? {
+        if self.revision.main > 0 && new_revisions > session.revision_and_raft_index().await?.1 {
             return Ok(Continuity::Differs);
         }
         if let Some(change) = self.last_change
@@ -59,8 +65,26 @@ impl TimelineEnd<'_> {
         let Some(fingerprint) = self.fingerprint else { return Ok(Continuity::Continues(None)) };
         Ok(match session.key_hashes(fingerprint.revision).await? {
             Some(sample) if !sample.matches(fingerprint) => Continuity::Differs,
+            None if self.lacks_an_old_key(session).await? => Continuity::Differs,
             sample => Continuity::Continues(sample),
         })
+    }
+
+    /// Whether the cluster has a key that predates the timeline's end, but is not in the timeline. This tells a
+    /// recreated cluster from a gap once the fingerprint's revision is compacted. An unreadable timeline proves
+    /// nothing.
+    async fn lacks_an_old_key(&self, session: &Session) -> Result<bool, ClusterError> {
+        let Some((repository, name)) = self.stored else { return Ok(false) };
+        let revision = self.revision.main - 1;
+        let Some(kv) = session.unchanged_key(revision).await? else { return Ok(false) };
+        let stored = async {
+            let backup = Backup::open(repository.clone()).await?;
+            let timeline = Timeline::list(repository, name).await?;
+            let keys = KeyRange::single(&kv.key);
+            let view = View::at(&backup, &timeline, revision, keys, &std::env::temp_dir()).await?;
+            view.rows().next().transpose()
+        };
+        Ok(stored.await.is_ok_and(|stored| stored.as_ref() != Some(&kv)))
     }
 }
 
@@ -68,9 +92,39 @@ impl TimelineEnd<'_> {
 pub(super) struct Reporter<'r> {
     pub(super) log: &'r mut dyn FnMut(&str),
     pub(super) damages: i64,
+    /// The number of abandoned timelines.
+    pub(super) abandoned: usize,
 }
 
 impl Reporter<'_> {
+    fn report_abandoned(&mut self, names: &[TimelineName]) {
+        self.abandoned = names.len();
+        for name in names {
+            (self.log)(&format!(
+                "the cluster lost the data of timeline {name}; \"etchedutl backup status\" shows what to do"
+            ));
+        }
+    }
+
+    /// Reports the timelines that stay abandoned while the cluster continues the timeline `active`. A storage error
+    /// leaves them abandoned, and must not stop the backup.
+    pub(super) async fn review_abandoned(
+        &mut self,
+        backup: &Backup,
+        active: TimelineName,
+        session: &Session,
+        now: &Observation,
+    ) -> Result<(), RunError> {
+        match release_returned(backup, active, session, now).await {
+            Err(RunError::Backup(error)) => {
+                self.abandoned = backup.abandoned().len();
+                (self.log)(&format!("cannot update the abandoned timelines: {error}"));
+            }
+            names => self.report_abandoned(&names?),
+        }
+        Ok(())
+    }
+
     fn warn_on_note_error(&mut self, result: Result<(), Error>) {
         if let Err(error) = result {
             (self.log)(&format!(
@@ -115,6 +169,7 @@ pub(super) async fn open(
                     report.warn_on_note_error(
                         backup.record_missing_timelines(timeline.name, now.time).await,
                     );
+                    report.review_abandoned(&backup, timeline.name, session, now).await?;
                     return Ok(active);
                 }
                 (report.log)(
@@ -125,6 +180,7 @@ pub(super) async fn open(
                     "this location contains the backup of another cluster; starting a new timeline for this one",
                 );
             }
+            report.report_abandoned(&judge_earlier(&backup, session, now).await?);
             name = backup.next_name(name.cluster);
             report.warn_on_note_error(backup.record_missing_timelines(name, now.time).await);
             report.warn_on_note_error(backup.record_timeline_start(name, now.time).await);
@@ -173,7 +229,7 @@ async fn try_resume(
         Err(Error::NoIdentity) => None,
         state => report.skip_damaged(state)?.flatten(),
     };
-    let piece = report.skip_damaged(last_piece(repository, timeline).await)?;
+    let piece = report.skip_damaged(backup.last_piece(timeline).await)?;
     let mut base = None;
     if let Some(&last) = timeline.bases.last() {
         let content = repository.read::<BaseContent>(&base_name(timeline.name, last)).await;
@@ -197,6 +253,7 @@ async fn try_resume(
             .into_iter()
             .chain(base_fingerprint)
             .max_by_key(|fingerprint| fingerprint.revision),
+        stored: Some((repository, timeline.name)),
     };
     // Another writer may have stored revisions later than `now`.
     let Continuity::Continues(sample) = end.compare(session, &session.observe().await?).await?
@@ -232,24 +289,4 @@ async fn try_resume(
     active.key_hashes = sample;
     active.has_clock_step = has_stepped;
     Ok(Some(active))
-}
-
-/// Returns the contents of the timeline's last piece (its newest batch of changes), or empty contents if it has no
-/// pieces. If the piece is encrypted, only the fingerprint is returned.
-async fn last_piece(repository: &Repository, timeline: &Timeline) -> Result<PieceContent, Error> {
-    let last = timeline.pieces.iter().max_by_key(|piece| (piece.end, piece.until));
-    let Some(piece) = last else { return Ok(PieceContent::default()) };
-    let name = format!("{}/changes/{piece}", timeline.name);
-    let content = match piece.checksum {
-        None => repository.read(&name).await,
-        Some(_) => repository
-            .fingerprint(&name)
-            .await
-            .map(|fingerprint| PieceContent { fingerprint, ..PieceContent::default() }),
-    };
-    match content {
-        // Another writer has just merged the piece, which shows that the other writer is still backing up the cluster.
-        Err(Error::Missing { .. }) => Ok(PieceContent::default()),
-        content => content,
-    }
 }

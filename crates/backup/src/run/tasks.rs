@@ -98,8 +98,15 @@ impl Tasks {
                 };
                 let repository = self.repository.clone();
                 let state = active.state.time;
+                let metrics = Arc::clone(&self.metrics);
                 self.next_check = None;
                 self.running.spawn(async move {
+                    // The operator may have accepted a loss. If the listing fails, the check below reports why.
+                    if metrics.has_abandoned()
+                        && let Ok(backup) = Backup::open(repository.clone()).await
+                    {
+                        metrics.set_abandoned(backup.abandoned().len());
+                    }
                     TaskResult::Checked(
                         check_written(&repository, timeline, depth, written, state).await,
                     )

@@ -21,6 +21,7 @@ use tempfile::TempDir;
 use super::cluster::Cluster;
 use super::fault::Killed;
 use super::{NAME, directory, objects, open, run, time};
+use crate::notes::Note;
 use crate::prune::prune_at;
 use crate::{
     BaseWriter, Gap, Millis, Repository, Retention, TimelineName, Writer, verify, verify_base,
@@ -158,6 +159,21 @@ fn incomplete_listing_never_causes_extra_pruning() {
                 }
             }
         }
+    });
+}
+
+#[test]
+fn abandoned_timeline_is_kept_although_listings_omit_its_note() {
+    run(async {
+        let (directory, repository) = ten_day_backup().await;
+        let is_old = |name: &String| name.starts_with(&NAME.to_string());
+        assert!(planned(&repository, 0, 0).await.iter().any(is_old));
+        Note::Abandoned.store(&repository, NAME).await.unwrap();
+        let directory = LocalFileSystem::new_with_prefix(directory.path()).unwrap();
+        let hiding = Hiding { directory, hidden: "/notes/".to_owned() };
+        assert!(
+            !planned(&Repository::new("hiding", Arc::new(hiding)), 0, 0).await.iter().any(is_old)
+        );
     });
 }
 

@@ -1,5 +1,6 @@
 //! Tests that back up a small cluster into real directories.
 
+mod abandoned;
 mod cluster;
 mod encryption;
 mod fault;

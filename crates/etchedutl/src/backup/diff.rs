@@ -9,7 +9,7 @@ use jiff::ZonedDateTime;
 
 use super::last_changes::LastChanges;
 use super::moment::{ResolvedRevision, RevisionSpec, message};
-use super::show::{self, ChangeLabels};
+use super::show::{self, ChangeLabels, SHOW_SECRETS, Style};
 use super::{FROM, IDENTITY, TIMELINE, is_json, with_backup};
 use crate::Failure;
 
@@ -19,13 +19,14 @@ flags! {
     FROM;
     IDENTITY;
     TIMELINE;
+    SHOW_SECRETS;
     PREFIX = "prefix", String, "", "Compare only the keys with this prefix";
 }
 
 const LABELS: ChangeLabels = ["created", "changed", "deleted"];
 
 pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
-    let is_json = is_json(args)?;
+    let style = Style::new(args, is_json(args)?);
     let (first, second) = match args.positionals.as_slice() {
         [first] => (&**first, "now"),
         [first, second] => (&**first, &**second),
@@ -44,7 +45,7 @@ pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
     let now = ZonedDateTime::now();
     let moments = [RevisionSpec::parse(first, &now)?, RevisionSpec::parse(second, &now)?];
     let keys = KeyRange::with_prefix(args.text(&PREFIX).as_bytes());
-    with_backup(args, async |backup| compare(&backup, moments, keys, is_json).await)
+    with_backup(args, async |backup| compare(&backup, moments, keys, style).await)
 }
 
 /// Prints the differences, and returns the summary line.
@@ -52,7 +53,7 @@ async fn compare(
     backup: &Backup,
     [first, second]: [RevisionSpec; 2],
     keys: KeyRange,
-    is_json: bool,
+    style: Style,
 ) -> Result<String, String> {
     let old = first.resolve(backup).await?;
     let new = second.resolve(backup).await?;
@@ -74,18 +75,14 @@ async fn compare(
         let last_change = last_change.map(|(revision, time)| (revision, Some(time)));
         let changed_at =
             last_change.or_else(|| Some((difference.new.as_ref()?.mod_revision, None)));
-        let text = match is_json {
-            true => show::difference_as_json(&difference, LABELS, changed_at),
-            false => show::difference(&difference, LABELS, changed_at),
-        };
-        if show::print(&text).is_err() {
+        if show::print(&style.difference(&difference, LABELS, changed_at)).is_err() {
             return Ok(String::new());
         }
         count += 1;
     }
     let old = old.revision;
     let new = new.revision;
-    Ok(match is_json {
+    Ok(match style.is_json {
         true => String::new(),
         false => format!("{} between revisions {old} and {new}\n", show::keys_differ(count)),
     })

@@ -4,23 +4,23 @@ use std::env::temp_dir;
 
 use etched_backup::{Backup, Change, Error, KeyRange, KeyValue, Timeline, View};
 use etched_cli::cobra::{ArgumentError, FlagSpec, ParsedArguments};
-use etched_console::{differing_lines, readable};
 use serde_json::json;
 
 use super::moment::message;
-use super::show::{self, base64, indent};
+use super::show::{self, SHOW_SECRETS, Style, base64};
 use super::{FROM, IDENTITY, TIMELINE, format_time, is_json, with_backup};
 use crate::{Failure, sanitize};
 
-pub(super) const FLAGS: [FlagSpec; 3] = [FROM.spec, IDENTITY.spec, TIMELINE.spec];
+pub(super) const FLAGS: [FlagSpec; 4] =
+    [FROM.spec, IDENTITY.spec, TIMELINE.spec, SHOW_SECRETS.spec];
 
 pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
-    let is_json = is_json(args)?;
+    let style = Style::new(args, is_json(args)?);
     let [key] = args.positionals.as_slice() else {
         return Err(ArgumentError::Count { wanted: 1, given: args.positionals.len() }.into());
     };
     let found = with_backup(args, async |backup| {
-        print_all(&backup, key.as_bytes(), is_json).await.map_err(message)
+        print_all(&backup, key.as_bytes(), style).await.map_err(message)
     })?;
     match found {
         true => Ok(String::new()),
@@ -29,7 +29,8 @@ pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
 }
 
 /// Prints all changes of a key. Returns whether any were found.
-async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, Error> {
+async fn print_all(backup: &Backup, key: &[u8], style: Style) -> Result<bool, Error> {
+    let is_json = style.is_json;
     let mut found = false;
     let mut failure = None;
     if let Some(timeline) = backup.newest(|_| true).ok().flatten() {
@@ -40,7 +41,7 @@ async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, E
             let _ = show::print(&format!("timeline {}\n", timeline.name));
         }
         let mut history =
-            HistoryPrinter { timeline, last: None, change_count: 0, is_json, is_closed: false };
+            HistoryPrinter { timeline, last: None, change_count: 0, style, is_closed: false };
         // Use the revision range of each base separately. A merged range may include revisions that no single base
         // covers together.
         for span in timeline.spans_of_bases() {
@@ -92,7 +93,7 @@ struct HistoryPrinter<'t> {
     last: Option<KeyValue>,
     /// The last revision of the timeline that was searched.
     change_count: i64,
-    is_json: bool,
+    style: Style,
     /// Whether the reader has closed the pipe.
     is_closed: bool,
 }
@@ -109,13 +110,15 @@ impl HistoryPrinter<'_> {
         let time_text =
             at.clone().unwrap_or_else(|| format!("before {}", format_time(change.time)));
         let kv = change.into_value();
-        let text = if self.is_json {
+        let text = if self.style.is_json {
+            let is_masked = self.style.masks([self.last.as_ref(), kv.as_ref()]) && kv.is_some();
             let line = json!({
                 "timeline": self.timeline.name.to_string(),
                 "revision": revision,
                 "time": at,
                 "version": kv.as_ref().map(|kv| kv.version),
-                "value": kv.as_ref().map(|kv| base64(&kv.value)),
+                "value": kv.as_ref().filter(|_| !is_masked).map(|kv| base64(&kv.value)),
+                "isMasked": is_masked,
             });
             format!("{line}\n")
         } else {
@@ -128,14 +131,7 @@ impl HistoryPrinter<'_> {
     fn describe(&self, kv: Option<&KeyValue>) -> String {
         let Some(kv) = kv else { return "deleted\n".to_owned() };
         let word = if kv.version == 1 { "created" } else { "changed" };
-        let mut text = format!("{word}\n");
-        match &self.last {
-            Some(last) if kv.version > 1 => {
-                let lines = differing_lines(&last.value, &kv.value);
-                indent(&mut text, lines.iter().map(String::as_str));
-            }
-            _ => indent(&mut text, readable(&kv.value).lines()),
-        }
-        text
+        let old = self.last.as_ref().filter(|_| kv.version > 1);
+        format!("{word}\n{}", self.style.value(old, kv))
     }
 }

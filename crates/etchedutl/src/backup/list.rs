@@ -17,13 +17,16 @@ const PAUSES_MAX: usize = 10;
 pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
     let is_json = is_json(args)?;
     let backup = with_backup(args, async |backup| Ok::<_, Infallible>(backup))?;
+    let abandoned = backup.abandoned();
+    let is_abandoned = |timeline: &Timeline| abandoned.iter().any(|old| old.name == timeline.name);
+    let timelines = backup.timelines.iter().map(|timeline| (timeline, is_abandoned(timeline)));
     Ok(match is_json {
-        true => format!("{}\n", backup.timelines.iter().map(as_json).collect::<Value>()),
-        false => backup.timelines.iter().map(as_text).collect(),
+        true => format!("{}\n", timelines.map(as_json).collect::<Value>()),
+        false => timelines.map(as_text).collect(),
     })
 }
 
-fn as_json(timeline: &Timeline) -> Value {
+fn as_json((timeline, is_abandoned): (&Timeline, bool)) -> Value {
     let base = |base: &Base| json!({ "revision": base.revision, "time": format_time(base.time) });
     let span = |span: &etched_backup::Span| {
         json!({
@@ -39,6 +42,7 @@ fn as_json(timeline: &Timeline) -> Value {
     json!({
         "timeline": timeline.name.to_string(),
         "clusterID": timeline.name.cluster,
+        "isAbandoned": is_abandoned,
         "ranges": timeline.spans().iter().map(span).collect::<Value>(),
         "gaps": gaps(timeline).iter().map(gap).collect::<Value>(),
         "pauses": timeline.pauses().iter().map(pause).collect::<Value>(),
@@ -59,8 +63,11 @@ pub(super) fn shown_pauses(timeline: &Timeline) -> Vec<(Millis, Millis)> {
     timeline.pauses().into_iter().filter(|(since, until)| until - since >= 1000).collect()
 }
 
-fn as_text(timeline: &Timeline) -> String {
+fn as_text((timeline, is_abandoned): (&Timeline, bool)) -> String {
     let mut text = format!("timeline {}\n", timeline.name);
+    if is_abandoned {
+        text += "  abandoned: the cluster lost this data\n";
+    }
     let mut gaps = gaps(timeline).into_iter();
     for span in timeline.spans() {
         let since = format_time_ceil(span.since);

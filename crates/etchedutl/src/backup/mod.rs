@@ -6,6 +6,7 @@
 //! The `etched-backup` crate implements the operations. This module defines the flags and formats the output.
 
 mod allocator;
+mod bump;
 mod diff;
 mod history;
 mod last_changes;
@@ -31,6 +32,8 @@ use jiff::Timestamp;
 use crate::Failure;
 use crate::output::Format;
 use crate::usage::{Command, WRITE_OUT};
+
+pub(crate) use moment::describe_abandoned;
 
 /// Maximum number of bytes read from a key file. The rest is ignored.
 const KEY_FILE_BYTES: u64 = 1 << 20;

@@ -2,9 +2,10 @@
 
 use std::env::temp_dir;
 
-use etched_backup::{Backup, Error, Millis, PointInTime, Timeline};
+use etched_backup::{AbandonedTimeline, Backup, Error, Millis, PointInTime, Timeline};
 use etched_cli::cobra::ParsedArguments;
 use etched_cli::flags;
+use etched_status::shell_quote;
 use jiff::ZonedDateTime;
 
 use super::times::TimeArgument;
@@ -103,15 +104,13 @@ impl RevisionSpec {
             }
             Self::Time(time) => at(backup, time, &mut notes).await?,
         };
+        backup.check_abandoned(&found.timeline).map_err(message)?;
         if backup.timelines.len() > 1 {
             let revision = found.revision;
             let name = found.timeline.name;
             notes.push(format!(
                 "revision {revision} refers to timeline {name}; use --timeline to choose another one"
             ));
-        }
-        if self == Self::Last {
-            notes.extend(lower_revision_warning(backup));
         }
         // Check the decryption key before printing the remarks, so that the error is the only output if the key is
         // wrong.
@@ -129,25 +128,6 @@ fn last(backup: &Backup) -> Result<ResolvedRevision, Error> {
     let timeline = backup.current_timeline(|_| true)?.clone();
     let span = timeline.last_span()?;
     Ok(ResolvedRevision { timeline, revision: span.last, end: Some(span.until) })
-}
-
-/// Returns a warning if the latest state has a lower revision than the end of another timeline. A server that
-/// restarts on an empty volume causes that.
-pub(super) fn lower_revision_warning(backup: &Backup) -> Option<String> {
-    let latest = last(backup).ok()?;
-    let others = backup.timelines.iter().filter(|timeline| timeline.name != latest.timeline.name);
-    let ends = others.filter_map(|timeline| Some((timeline.name, timeline.spans().pop()?)));
-    // After several empty restarts, the previous timeline is nearly empty too.
-    let (name, end) = ends.max_by_key(|(_, span)| span.last)?;
-    (latest.revision < end.last).then(|| {
-        format!(
-            "warning: the cluster's revision fell from {} to {} after {}, so it was restored or lost its data; for the \
-             state before that, add --timeline {name}",
-            end.last,
-            latest.revision,
-            format_time(end.until)
-        )
-    })
 }
 
 async fn at(
@@ -208,6 +188,32 @@ pub(super) fn message(error: Error) -> String {
             format!("{error}; \"etchedutl backup list\" shows what can be restored")
         }
         Error::Io(_) => format!("{error}: TMPDIR is {}", temp_dir().display()),
-        error => error.to_string(),
+        error => abandoned_message(error),
     }
+}
+
+/// Formats an error. For abandoned timelines, it says how to choose one and how to end the condition.
+pub(super) fn abandoned_message(error: Error) -> String {
+    let Error::Abandoned { repository, abandoned, later } = error else {
+        return error.to_string();
+    };
+    let names: Vec<String> = abandoned.iter().map(|old| old.name.to_string()).collect();
+    format!(
+        "{}; add --timeline {} for the lost data, or --timeline {later} for the later data. To end this condition, \
+         restore the cluster from the lost data and let the backup run, or accept the loss: etchedutl backup prune \
+         --from {} --accept-loss {}",
+        describe_abandoned(&abandoned),
+        names.join(" or --timeline "),
+        shell_quote(&repository),
+        names.join(",")
+    )
+}
+
+/// Says which data the cluster lost.
+pub(crate) fn describe_abandoned(abandoned: &[AbandonedTimeline]) -> String {
+    let describe = |old: &AbandonedTimeline| {
+        format!("timeline {} (revision {} of {})", old.name, old.revision, format_time(old.until))
+    };
+    let timelines: Vec<String> = abandoned.iter().map(describe).collect();
+    format!("the cluster lost the data of {}", timelines.join(" and of "))
 }

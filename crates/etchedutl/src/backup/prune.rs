@@ -1,6 +1,6 @@
 //! `etchedutl backup prune`.
 
-use etched_backup::{Pruned, Retention, prune};
+use etched_backup::{Error, Pruned, Retention, prune};
 use etched_cli::cobra::ParsedArguments;
 use etched_cli::flags;
 use serde_json::json;
@@ -17,6 +17,8 @@ flags! {
     pub(super) DAILY = "keep-daily", u32, "30",
         "Number of recent days for which one restore point per day is kept";
     DRY_RUN = "dry-run", bool, "", "Show what would be removed, without removing it";
+    ACCEPT_LOSS = "accept-loss", Vec<String>, "",
+        "Instead of pruning, accept that the cluster lost the data of these timelines. Commands then use the newest timeline again, and later pruning treats these like any other";
 }
 
 /// Returns the retention policy from the flags or their defaults.
@@ -26,6 +28,9 @@ pub(super) fn retention(args: &ParsedArguments) -> Retention {
 
 pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
     let is_json = is_json(args)?;
+    if args.has(&ACCEPT_LOSS) {
+        return accept_loss(args, is_json);
+    }
     let keep = retention(args);
     let is_dry_run = args.get(&DRY_RUN);
     let pruned = with_backup(args, async |backup| prune(&backup, keep, is_dry_run).await)?;
@@ -44,5 +49,25 @@ pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
             names.into_iter().map(|name| name + "\n").collect::<String>() + "would remove " + &sum
         }
         (false, false) => format!("removed {sum}"),
+    })
+}
+
+/// Removes no data, because the default retention would surprise an operator who never prunes.
+fn accept_loss(args: &ParsedArguments, is_json: bool) -> Result<String, Failure> {
+    let names = args.get(&ACCEPT_LOSS);
+    if names.is_empty() || [HOURLY.spec, DAILY.spec, DRY_RUN.spec].iter().any(|flag| args.has(flag))
+    {
+        let text = "--accept-loss needs a timeline, and cannot be used with --keep-hourly, --keep-daily or --dry-run";
+        return Err(Failure::BadArguments(text.to_owned()));
+    }
+    with_backup(args, async |backup| {
+        for name in &names {
+            backup.accept_loss(name).await?;
+        }
+        Ok::<_, Error>(())
+    })?;
+    Ok(match is_json {
+        true => format!("{}\n", json!({ "accepted": names })),
+        false => format!("accepted the loss of {}; nothing was removed\n", names.join(" and ")),
     })
 }

@@ -14,8 +14,9 @@ use etched_cli::cobra::{Flag, FlagSpec, ParsedArguments};
 use etched_cli::flags;
 use serde_json::json;
 
+use super::bump;
 use super::moment::{AT, REVISION, ResolvedRevision, RevisionSpec, message};
-use super::show::{self, ChangeLabels};
+use super::show::{self, ChangeLabels, SHOW_SECRETS, Style};
 use super::{FROM, IDENTITY, TIMELINE, format_time, is_json, with_backup};
 use crate::Failure;
 use crate::access::{self, client_config};
@@ -35,7 +36,7 @@ flags! {
     PREFIX = "prefix", String, "",
         "Restore only the keys with this prefix, except locks, into the running cluster at --endpoints. Shows the changes, and makes them only with --apply";
     ONLY_KEY = "only-key", String, "",
-        "Like --prefix, but restores exactly this key, even if it is a lock";
+        "Like --prefix, but restores exactly this key";
     SNAPSHOT = "snapshot-file", String, "",
         "Write a new snapshot file in the format of \"etcdctl snapshot save\", instead of a data directory";
     COMPACT = "compact", bool, "",
@@ -48,9 +49,13 @@ flags! {
     APPLY = "apply", bool, "", "With --prefix or --only-key: write the changes to the cluster";
     SHOWN = "shown", u64, "0",
         "With --apply: the revision at which the changes were previewed. The restore stops if a key has changed since then";
+    ALLOW_LOCK = "allow-lock", bool, "",
+        "With --only-key: restore the key although it looks like a lock. A restored lock can block clients, or get two holders";
+    ALLOW_LARGE = "allow-large-values", bool, "",
+        "With --apply: also write values that are too large for a transaction, which can overwrite a concurrent write";
 }
 
-pub(super) const FLAGS: [FlagSpec; 34] =
+pub(super) const FLAGS: [FlagSpec; 37] =
     concat_flags(&[&SELECTION_FLAGS, &DIRECTORY_FLAGS, &CLUSTER_FLAGS]);
 
 /// Flags that apply only to a restore into a directory, followed by those that apply only to a restore into a cluster.
@@ -62,10 +67,13 @@ const DIRECTORY_FLAGS: [FlagSpec; 9] = [
     directory::TOKEN.spec,
     directory::PEER_URLS.spec,
     directory::NAME.spec,
-    directory::BUMP.spec,
-    directory::COMPACTED.spec,
+    bump::BUMP.spec,
+    bump::COMPACTED.spec,
 ];
-const CLUSTER_FLAGS: [FlagSpec; 16] = concat_flags(&[&[APPLY.spec, SHOWN.spec], &access::FLAGS]);
+const CLUSTER_FLAGS: [FlagSpec; 19] = concat_flags(&[
+    &[APPLY.spec, SHOWN.spec, ALLOW_LOCK.spec, ALLOW_LARGE.spec, SHOW_SECRETS.spec],
+    &access::FLAGS,
+]);
 
 const PLAN_LABELS: ChangeLabels = ["create", "change", "delete"];
 
@@ -146,7 +154,7 @@ fn into_file(
             Ok::<_, String>((resolved, restored.map_err(|error| error_message(error, file))?))
         })
     })?;
-    Ok(restored_text(("snapshotFile", file), &resolved, &restored, is_json))
+    Ok(restored_text(("snapshotFile", file), &resolved, &restored, 0, is_json))
 }
 
 fn first_specified(args: &ParsedArguments, flags: &[FlagSpec]) -> Option<&'static str> {
@@ -164,8 +172,8 @@ fn into_directory(
 ) -> Result<String, Failure> {
     let server =
         directory::release(args, args.text(&TO))?.map_or(TargetServer::Etched, TargetServer::Etcd);
-    let bump = directory::bump(args)?;
-    let plan = directory::plan(args, Path::new(""), bump, args.text(&directory::CLUSTER))?;
+    let requested_bump = bump::requested(args)?;
+    let mut plan = directory::plan(args, Path::new(""), 0, args.text(&directory::CLUSTER))?;
     // The latest revision, a relative time such as "5m ago" and a local time may all resolve to a different revision
     // when the next member is restored.
     if plan.members.len() > 1 && !revision_spec.is_absolute() {
@@ -176,6 +184,9 @@ fn into_directory(
     let (resolved, restored) = with_progress_bar(|progress| {
         with_backup(args, async |backup| {
             let resolved = revision_spec.resolve(&backup).await?;
+            let bump =
+                bump::choose(requested_bump, &backup, resolved.revision, plan.members.len())?;
+            plan.bump_revision = Some(bump).filter(|bump| *bump > 0);
             let history = history(args, &resolved);
             let restored = restore(
                 &backup,
@@ -193,7 +204,8 @@ fn into_directory(
             ))
         })
     })?;
-    Ok(restored_text(("dataDir", &plan.data_dir), &resolved, &restored, is_json))
+    let bump = plan.bump_revision.unwrap_or_default();
+    Ok(restored_text(("dataDir", &plan.data_dir), &resolved, &restored, bump, is_json))
 }
 
 /// Formats the result of a restore. `field` is the JSON key for the output path.
@@ -201,6 +213,7 @@ fn restored_text(
     (field, path): (&str, &Path),
     resolved: &ResolvedRevision,
     restored: &Restored,
+    bump: u64,
     is_json: bool,
 ) -> String {
     let ResolvedRevision { revision, end, .. } = resolved;
@@ -211,6 +224,7 @@ fn restored_text(
             field: dir,
             "timeline": resolved.timeline.name.to_string(),
             "revision": revision,
+            "bumpRevision": bump,
             "compactRevision": restored.floor,
             "damagedBases": restored.damaged_bases,
             "usersOf": old_users,
@@ -226,7 +240,11 @@ fn restored_text(
     let leases = leases_text(restored.unknown_leases);
     let damage = |reason| format!("another base was used, because {reason}\n");
     let damages: String = restored.damaged_bases.iter().map(damage).collect();
-    format!("restored revision {revision}{end} to {dir}\n{damages}{users}{leases}")
+    let bump = match bump {
+        0 => String::new(),
+        bump => format!("raised the revision by {bump}, and marked the older ones as compacted\n"),
+    };
+    format!("restored revision {revision}{end} to {dir}\n{bump}{damages}{users}{leases}")
 }
 
 fn leases_text(unknown_leases: usize) -> String {
@@ -259,7 +277,13 @@ fn into_cluster(
         return Err(bad_arguments("--shown needs --apply"));
     }
     let is_single_key = args.has(&ONLY_KEY);
-    let mut choose = |difference: &Difference| print_and_select(difference, is_single_key, is_json);
+    let allows_lock = args.get(&ALLOW_LOCK);
+    if allows_lock && !is_single_key {
+        return Err(bad_arguments("--allow-lock needs --only-key"));
+    }
+    let plan = KeysPlan { preview_revision, apply, allows_large_values: args.get(&ALLOW_LARGE) };
+    let style = Style::new(args, is_json);
+    let mut choose = |difference: &Difference| print_and_select(difference, allows_lock, style);
     let (resolved, restored) = with_backup(args, async |backup| {
         let resolved = revision_spec.resolve(&backup).await?;
         let name = resolved.timeline.name;
@@ -276,30 +300,30 @@ fn into_cluster(
             View::at(&backup, &resolved.timeline, resolved.revision, keys, &temp_dir()).await;
         let view = view.map_err(message)?;
         show::warn_of_damage(&view);
-        let restored =
-            restore_keys(&view, &access, KeysPlan { preview_revision, apply }, &mut choose).await;
+        let restored = restore_keys(&view, &access, plan, &mut choose).await;
         Ok::<_, String>((resolved, restored.map_err(|error| error.to_string())?))
     })?;
+    if is_single_key && restored.skipped > 0 {
+        let text =
+            "the key was not restored: a restored lock can block clients, or get two holders";
+        return Err(Failure::Failed(text.to_owned()));
+    }
     eprint!("{}", leases_text(restored.unknown_leases));
     Ok(if is_json { String::new() } else { keys_text(&resolved, restored, apply, is_single_key) })
 }
 
-/// Prints the action for a key, and returns whether to restore the key. A lock is restored only if the user specified
-/// its key explicitly.
-fn print_and_select(difference: &Difference, is_named: bool, is_json: bool) -> bool {
+/// Prints the action for a key, and returns whether to restore the key.
+fn print_and_select(difference: &Difference, allows_lock: bool, style: Style) -> bool {
     // A closed pipe must not stop a restore half way.
-    if !is_named && difference.old.iter().chain(&difference.new).any(is_named_like_lock) {
+    if !allows_lock && difference.old.iter().chain(&difference.new).any(is_named_like_lock) {
         let key = show::key(&difference.kv().key);
         let _ = writeln!(
             stderr(),
-            "skip {key}: it looks like a lock; if it is not a lock, restore it with --only-key"
+            "skip {key}: it looks like a lock; if it is not a lock, restore it with --only-key and --allow-lock"
         );
         return false;
     }
-    let _ = show::print(&match is_json {
-        true => show::difference_as_json(difference, PLAN_LABELS, None),
-        false => show::difference(difference, PLAN_LABELS, None),
-    });
+    let _ = show::print(&style.difference(difference, PLAN_LABELS, None));
     true
 }
 

@@ -1,15 +1,72 @@
-//! Formats keys and their changes as text and as JSON.
+//! Formats keys and their changes as text and as JSON. Kubernetes Secrets are masked by the console's rule.
 
 use std::io::{self, Write as _};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use etched_backup::{Difference, KeyValue, Millis, View};
-use etched_console::differing_lines;
+use etched_cli::cobra::ParsedArguments;
+use etched_cli::flags;
+use etched_console::{differing_lines, is_secret, masked, masked_differing_lines, readable};
 use serde_json::json;
 
 use super::format_time;
 use crate::sanitize;
+
+flags! {
+    pub(super) SHOW_SECRETS = "show-secrets", bool, "",
+        "Print the data of Kubernetes Secrets, which is masked by default";
+}
+
+/// Follows a masked value, whose lines may not show what has changed.
+const MASK_NOTE: &str = "(the data of this Secret is masked: --show-secrets prints it)";
+
+/// How values are printed.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Style {
+    pub(super) is_json: bool,
+    shows_secrets: bool,
+}
+
+impl Style {
+    pub(super) fn new(args: &ParsedArguments, is_json: bool) -> Self {
+        Self { is_json, shows_secrets: args.get(&SHOW_SECRETS) }
+    }
+
+    /// Whether the values of one change are masked. A value that is no longer a Secret may still contain its data.
+    pub(super) fn masks(self, values: [Option<&KeyValue>; 2]) -> bool {
+        !self.shows_secrets && values.into_iter().flatten().any(|kv| is_secret(&kv.key, &kv.value))
+    }
+
+    /// Formats a value as indented lines, or its difference from `old`.
+    pub(super) fn value(self, old: Option<&KeyValue>, new: &KeyValue) -> String {
+        let is_masked = self.masks([old, Some(new)]);
+        let split = |text: String| text.lines().map(str::to_owned).collect();
+        let mut lines = match (old, is_masked) {
+            (Some(old), true) => masked_differing_lines(&new.key, &old.value, &new.value),
+            (Some(old), false) => differing_lines(&old.value, &new.value),
+            (None, true) => split(masked(&new.key, &new.value)),
+            (None, false) => split(readable(&new.value)),
+        };
+        lines.extend(is_masked.then(|| MASK_NOTE.to_owned()));
+        lines
+            .iter()
+            .map(|line| format!("    {}\n", line.replace('\r', "\\r")))
+            .collect::<Vec<_>>()
+            .concat()
+    }
+
+    /// Formats a differing key. `changed_at` holds the revision and time of its last change, if known.
+    pub(super) fn difference(
+        self,
+        difference: &Difference,
+        words: ChangeLabels,
+        changed_at: Option<(i64, Option<Millis>)>,
+    ) -> String {
+        let format = if self.is_json { difference_as_json } else { difference_as_text };
+        format(self, difference, words, changed_at)
+    }
+}
 
 /// The words for a created, a changed and a deleted key.
 pub(super) type ChangeLabels = [&'static str; 3];
@@ -47,17 +104,8 @@ pub(super) fn base64(bytes: &[u8]) -> String {
     BASE64_STANDARD.encode(bytes)
 }
 
-/// Appends `lines` to `text`, indented by four spaces.
-pub(super) fn indent<'l>(text: &mut String, lines: impl IntoIterator<Item = &'l str>) {
-    for line in lines {
-        text.push_str("    ");
-        text.push_str(&line.replace('\r', "\\r"));
-        text.push('\n');
-    }
-}
-
-/// Formats a differing key as text. `changed_at` holds the revision and time of its last change, if known.
-pub(super) fn difference(
+fn difference_as_text(
+    style: Style,
     difference: &Difference,
     words: ChangeLabels,
     changed_at: Option<(i64, Option<Millis>)>,
@@ -69,8 +117,7 @@ pub(super) fn difference(
     }
     text.push('\n');
     if let Difference { old: Some(old), new: Some(new) } = difference {
-        let lines = differing_lines(&old.value, &new.value);
-        indent(&mut text, lines.iter().map(String::as_str));
+        text += &style.value(Some(old), new);
         if old.lease != new.lease {
             text += &format!("    lease {:x} -> {:x}\n", old.lease, new.lease);
         }
@@ -79,12 +126,15 @@ pub(super) fn difference(
 }
 
 /// Formats a differing key as one line of JSON.
-pub(super) fn difference_as_json(
+fn difference_as_json(
+    style: Style,
     difference: &Difference,
     words: ChangeLabels,
     changed_at: Option<(i64, Option<Millis>)>,
 ) -> String {
-    let value = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| base64(&kv.value));
+    let is_masked = style.masks([difference.old.as_ref(), difference.new.as_ref()]);
+    let value =
+        |kv: &Option<KeyValue>| kv.as_ref().filter(|_| !is_masked).map(|kv| base64(&kv.value));
     let line = json!({
         "key": base64(&difference.kv().key),
         "change": words[label_index(difference)],
@@ -92,6 +142,7 @@ pub(super) fn difference_as_json(
         "time": changed_at.and_then(|(_, at)| at).map(format_time),
         "old": value(&difference.old),
         "new": value(&difference.new),
+        "isMasked": is_masked,
     });
     format!("{line}\n")
 }

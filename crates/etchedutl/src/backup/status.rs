@@ -8,7 +8,7 @@ use etched_cli::flags;
 use etched_cli::go_values::GoDuration;
 use serde_json::json;
 
-use super::moment::lower_revision_warning;
+use super::moment::abandoned_message;
 use super::{FROM, IDENTITY, TIMELINE, format_time, is_json, with_backup};
 use crate::{Failure, sanitize};
 
@@ -34,12 +34,8 @@ pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let now = i64::try_from(now.as_millis()).unwrap_or(i64::MAX);
     let started_at = std::time::Instant::now();
-    let checked = with_backup(args, async |backup| {
-        if let Some(warning) = lower_revision_warning(&backup) {
-            eprintln!("{warning}");
-        }
-        health(&backup, depth).await
-    })?;
+    let checked =
+        with_backup(args, async |backup| health(&backup, depth).await.map_err(abandoned_message))?;
     let Health {
         revision,
         until,

@@ -3,15 +3,15 @@
 use std::fmt::Write as _;
 
 use etched_backup::{
-    Backup, Error, Gap, GapKind, Millis, Span, Timeline, Verified, uncertain_auth_ranges, verify,
-    verify_base, verify_timeline,
+    Backup, Error, Gap, GapKind, Millis, Span, Timeline, Verified, VerifyError,
+    uncertain_auth_ranges, verify, verify_base, verify_timeline,
 };
 use etched_cli::cobra::{FlagSpec, ParsedArguments};
 use etched_cli::flags;
 use serde_json::json;
 
 use super::list::shown_pauses;
-use super::moment::clock_overlap_warning;
+use super::moment::{abandoned_message, clock_overlap_warning};
 use super::{FROM, IDENTITY, TIMELINE, format_time, format_time_ceil, is_json, show, with_backup};
 use crate::access::{self, explicit_client_config};
 use crate::usage::concat_flags;
@@ -42,7 +42,14 @@ pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
         if args.get(&ALL) {
             verify_all_bases(&backup, is_json).await?;
         }
-        verified.map_err(|error| error.to_string())
+        // A given revision is verified in the newest timeline too.
+        if let Some(newest) = backup.last_written().filter(|_| revision.is_some()) {
+            backup.check_abandoned(newest).map_err(abandoned_message)?;
+        }
+        verified.map_err(|error| match error {
+            VerifyError::Backup(error) => abandoned_message(error),
+            error => error.to_string(),
+        })
     })?;
     let Verified {
         timeline,

@@ -14,6 +14,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use crate::Failure;
+use crate::backup::describe_abandoned;
 
 flags! {
     pub(super) FROM = "from", String, "",
@@ -53,6 +54,9 @@ pub(super) fn compare(
     let work = async {
         let backup =
             Backup::open(Repository::open(location, false)?.with_encryption(encryption)).await?;
+        if let Some(newest) = backup.last_written() {
+            backup.check_abandoned(newest)?;
+        }
         let timelines = backup.timelines.iter();
         // Without a WAL, the cluster ID is unknown.
         let timelines =
@@ -69,7 +73,15 @@ pub(super) fn compare(
         Ok::<_, Error>(Some((Span { last: stored, ..end }, is_newer, backup.timelines.len() > 1)))
     };
     let failed = |error: &dyn std::fmt::Display| Failure::Failed(error.to_string());
-    let found = block_on(work).map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
+    let found = block_on(work).map_err(|error| failed(&error))?;
+    let found = found.map_err(|error| match error {
+        Error::Abandoned { abandoned, .. } => failed(&format!(
+            "{}, so the backup cannot be compared; see \"etchedutl backup status --from {}\", or leave out --from",
+            describe_abandoned(&abandoned),
+            shell_quote(&location)
+        )),
+        error => failed(&error),
+    })?;
     let Some((end, is_newer, has_other_timelines)) = found else {
         let cluster = best.cluster_id;
         return Err(failed(&format!("{location} has no backup of cluster {cluster:x}")));

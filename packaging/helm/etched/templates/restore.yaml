@@ -45,8 +45,11 @@ spec:
             - --initial-advertise-peer-urls={{ splitList "=" $member | last }}
             - --initial-cluster={{ $members }}
             - --initial-cluster-token={{ include "etched.token" $ }}
-            {{- if $bump }}
+            {{- /* For a single member, `backup restore` counts the default from the backup's highest revision. */}}
+            {{- if or $restore.snapshot (contains "," $members) (ne $bump 1000000000) }}
             - --bump-revision={{ $bump }}
+            {{- end }}
+            {{- if $bump }}
             - --mark-compacted
             {{- end }}
             {{- with $restore.extraArgs }}{{ toYaml . | nindent 12 }}{{ end }}

@@ -32,7 +32,7 @@ pub(crate) enum TxnOutcome {
     Applied,
     /// Nothing was written, because this key has changed since it was read.
     Conflict(Bytes),
-    /// Nothing was written, because the transaction is too large. Never returned for a single key.
+    /// Nothing was written, because the transaction is too large.
     TooLarge,
 }
 
@@ -64,10 +64,12 @@ impl Session {
         })
     }
 
-    /// Writes the new values of all keys in one transaction.
+    /// Writes the new values of all keys in one transaction. With `allows_large_values`, a single key that is too large
+    /// for that is written without one.
     pub(crate) async fn apply_differences(
         &self,
         differences: &[Difference],
+        allows_large_values: bool,
     ) -> Result<TxnOutcome, ClusterError> {
         let expected_revision =
             |difference: &Difference| difference.old.as_ref().map_or(0, |kv| kv.mod_revision);
@@ -93,7 +95,7 @@ impl Session {
             failure: now.collect(),
         };
         let outcome = match (self.channel.kv().txn(request).await, differences) {
-            (Err(status), [one]) if is_too_large(&status) => {
+            (Err(status), [one]) if allows_large_values && is_too_large(&status) => {
                 return self.apply_without_txn(one, expected_revision(one)).await;
             }
             (Err(status), _) if is_too_large(&status) => return Ok(TxnOutcome::TooLarge),

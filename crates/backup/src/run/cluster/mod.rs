@@ -226,9 +226,11 @@ impl Session {
         Ok(Position { revision, floor, time })
     }
 
-    /// Returns the number of entries that the cluster has committed since it was created or restored.
-    pub(super) async fn raft_index(&self) -> Result<u64, ClusterError> {
-        Ok(self.channel.member_status().await?.raft_index)
+    /// Returns one member's revision, and the number of entries that it has committed since the cluster was created or
+    /// restored.
+    pub(super) async fn revision_and_raft_index(&self) -> Result<(i64, u64), ClusterError> {
+        let status = self.channel.member_status().await?;
+        Ok((status.header.unwrap_or_default().revision, status.raft_index))
     }
 
     /// Whether the cluster's history proves that it never made this change. A compacted history proves nothing.

@@ -1,4 +1,4 @@
-//! Reads and hashes all keys of a cluster, to compute its fingerprint.
+//! Reads and hashes all keys of a cluster, to compute its fingerprint. Also samples a single old key.
 
 use etched_client::is_too_large;
 use etched_proto::etcdserverpb as pb;
@@ -26,6 +26,25 @@ impl Session {
             Err(status) if status.message() == COMPACTED => Ok(None),
             sample => Ok(Some(sample?)),
         }
+    }
+
+    /// Among the lowest keys, returns the most recently written one that has not changed since `revision`.
+    pub(in crate::run) async fn unchanged_key(
+        &self,
+        revision: i64,
+    ) -> Result<Option<KeyValue>, ClusterError> {
+        let request = pb::RangeRequest {
+            key: ANY_KEY,
+            range_end: ANY_KEY,
+            keys_only: true,
+            limit: NAMES_MAX,
+            ..Default::default()
+        };
+        let names = self.channel.kv().range(request).await?.into_inner().kvs;
+        let is_unchanged = |kv: &KeyValue| kv.mod_revision <= revision;
+        let newest = names.into_iter().filter(is_unchanged).max_by_key(|kv| kv.mod_revision);
+        let Some(name) = newest else { return Ok(None) };
+        Ok(self.key_at(&name.key, 0).await?.filter(is_unchanged))
     }
 
     async fn read_key_hashes(&self, revision: i64) -> Result<KeyHashes, Status> {
