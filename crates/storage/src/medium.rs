@@ -328,7 +328,9 @@ impl Medium for FileMedium {
             self.own_main()?;
             replace::replace_open_file(&self.pins, &self.main)?;
         }
-        *lock(&self.current) = Some(file_id(&copy));
+        // A rename changes the inode number on some file systems, such as mergerfs.
+        let installed = std::fs::metadata(&self.main).unwrap_or(copy);
+        *lock(&self.current) = Some(file_id(&installed));
         Ok(())
     }
 

@@ -74,7 +74,8 @@ struct Pin {
 
 #[derive(Debug)]
 enum Target {
-    Directory(File),
+    /// The open directory, and its device and inode number at the time of the pin.
+    Directory(File, (u64, u64)),
     /// The device and the inode number.
     File((u64, u64)),
     Nothing,
@@ -91,7 +92,7 @@ impl Pin {
             Ok(metadata) => file_id(&metadata),
             Err(error) => {
                 let is_needed = match self.target {
-                    Target::Directory(_) => true,
+                    Target::Directory(..) => true,
                     Target::File(_) => self.is_newest && self.path.parent() == changed,
                     Target::Nothing => false,
                 };
@@ -101,13 +102,18 @@ impl Pin {
         };
         let is_same = match &self.target {
             // Ask each time, because an overlay file system can renumber a directory at its first change.
-            Target::Directory(open) => {
-                open.metadata().is_ok_and(|open| file_id(&open) == current_id)
+            // If that fails, the first number still reveals a replacement, such as one by another NFS client.
+            Target::Directory(open, first_id) => {
+                open.metadata().map_or(*first_id, |open| file_id(&open)) == current_id
             }
             Target::File(id) => *id == current_id,
             Target::Nothing => false,
         };
         (!is_same).then(|| Displaced::Replaced(self.path.clone()))
+    }
+
+    fn is_missing_file(&self) -> bool {
+        matches!(self.target, Target::File(_)) && PinnedPaths::is_absent(&self.path)
     }
 }
 
@@ -120,7 +126,7 @@ struct Location<'p> {
 impl Location<'_> {
     fn directory(&self) -> BorrowedFd<'_> {
         match self.parent.as_deref() {
-            Some(Pin { target: Target::Directory(open), .. }) => open.as_fd(),
+            Some(Pin { target: Target::Directory(open, _), .. }) => open.as_fd(),
             _ => CWD,
         }
     }
@@ -142,7 +148,9 @@ impl PinnedPaths {
 
     fn add(&self, path: &Path, is_newest: bool) {
         let target = match path.metadata() {
-            Ok(metadata) if metadata.is_dir() => File::open(path).map(Target::Directory),
+            Ok(metadata) if metadata.is_dir() => {
+                File::open(path).map(|open| Target::Directory(open, file_id(&metadata)))
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Target::Nothing),
             found => found.map(|found| Target::File(file_id(&found))),
         };
@@ -163,16 +171,31 @@ impl PinnedPaths {
 
     fn check_before_change(&self, directory: Option<&Path>) -> Result<(), Displaced> {
         let pins = self.0.lock().clone();
-        // Another thread may have lifted the pin in the meantime, to change the path itself.
-        let is_current = |pin| self.0.lock().iter().any(|current| Arc::ptr_eq(current, pin));
         let displaced =
-            pins.iter().find_map(|pin| pin.displaced(directory).filter(|_| is_current(pin)));
+            pins.iter().find_map(|pin| pin.displaced(directory).filter(|_| self.is_current(pin)));
         displaced.map_or(Ok(()), Err)
+    }
+
+    /// Whether `path` leads nowhere. Any other I/O error is no proof of that.
+    pub fn is_absent(path: &Path) -> bool {
+        use io::ErrorKind::{NotADirectory, NotFound};
+        path.metadata().is_err_and(|error| matches!(error.kind(), NotFound | NotADirectory))
+    }
+
+    /// Whether the file pinned at `path` is gone, other than by an operation of these pins.
+    pub fn is_missing(&self, path: &Path) -> bool {
+        let pin = self.0.lock().iter().find(|pin| pin.path == path).cloned();
+        pin.is_some_and(|pin| pin.is_missing_file() && self.is_current(&pin))
+    }
+
+    /// Another thread may have lifted the pin during a check, to change the path itself.
+    fn is_current(&self, pin: &Arc<Pin>) -> bool {
+        self.0.lock().iter().any(|current| Arc::ptr_eq(current, pin))
     }
 
     fn directory(&self, path: &Path) -> Option<Arc<Pin>> {
         let is_match =
-            |pin: &&Arc<Pin>| pin.path == path && matches!(pin.target, Target::Directory(_));
+            |pin: &&Arc<Pin>| pin.path == path && matches!(pin.target, Target::Directory(..));
         self.0.lock().iter().find(is_match).cloned()
     }
 
@@ -193,7 +216,12 @@ impl PinnedPaths {
         let removed: Vec<_> = self.0.lock().extract_if(.., |pin| is_affected(pin)).collect();
         let result = change();
         for pin in removed {
-            self.add(&pin.path, pin.is_newest);
+            if result.is_err() && pin.is_missing_file() {
+                // Keep the pin, so that the file is recognized if it returns.
+                self.0.lock().push(pin);
+            } else {
+                self.add(&pin.path, pin.is_newest);
+            }
         }
         result
     }
@@ -249,7 +277,7 @@ impl PinnedPaths {
     /// Syncs the directory in which the changes were made, even if it has been moved since.
     pub fn sync_directory(&self, path: &Path) -> io::Result<()> {
         match self.directory(path).as_deref() {
-            Some(Pin { target: Target::Directory(open), .. }) => open.sync_all(),
+            Some(Pin { target: Target::Directory(open, _), .. }) => open.sync_all(),
             _ => File::open(path)?.sync_all(),
         }
     }
@@ -349,6 +377,20 @@ mod tests {
         assert_eq!(pins.check(), Ok(()));
         fs::remove_file(data.join("db")).unwrap();
         pins.create_unnamed(&data.join("new")).unwrap();
+    }
+
+    #[test]
+    fn file_that_returns_after_a_failed_open_is_still_the_pinned_one() {
+        let root = tempfile::tempdir().unwrap();
+        let [file, moved] = ["db", "moved"].map(|name| root.path().join(name));
+        let pins = pinned(root.path());
+        fs::rename(&file, &moved).unwrap();
+        assert!(pins.open(&file, OFlags::WRONLY).is_err());
+        assert!(pins.is_missing(&file));
+        fs::rename(&moved, &file).unwrap();
+        assert_eq!((pins.check(), pins.is_missing(&file)), (Ok(()), false));
+        pins.rename(&file, &moved).unwrap();
+        assert!(!pins.is_missing(&file), "the owner of the pins may move the file");
     }
 
     #[test]

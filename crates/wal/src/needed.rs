@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use etched_system::PinnedPaths;
+
 /// The segments from the newest snapshot mark onwards. Clones share the list, which the writer keeps current.
 ///
 /// Invariant: the writer removes a segment from this list before it removes the file.
@@ -15,9 +17,7 @@ impl NeededSegments {
     pub fn find_missing(&self) -> Option<PathBuf> {
         let paths = self.paths().clone();
         // The writer may have released the segment in the meantime.
-        paths
-            .into_iter()
-            .find(|path| matches!(path.try_exists(), Ok(false)) && self.paths().contains(path))
+        paths.into_iter().find(|path| PinnedPaths::is_absent(path) && self.paths().contains(path))
     }
 
     pub(crate) fn set(&self, paths: Vec<PathBuf>) {
