@@ -1,10 +1,10 @@
 //! Remembers a member's crashes in the file `member/running`, for its metrics.
 //!
-//! The file exists from a member's start to its graceful stop, so a process that finds it follows a crash. It lists the
-//! Unix times of such starts. Only metrics depend on it, so it is not synced and I/O errors are ignored.
+//! The file exists from a member's first start to the orderly end of its process, so a process that finds it follows
+//! a crash. It lists the Unix times of such starts. It is not synced, and I/O errors are ignored.
 
-use std::cell::OnceCell;
 use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::time::SystemTime;
 
 use etched_member::state::config::Config;
@@ -20,12 +20,12 @@ pub(crate) struct CrashRecord<D> {
     disk: D,
     path: PathBuf,
     /// Read once, because a restart within the process is no crash.
-    times: OnceCell<Vec<u64>>,
+    times: OnceLock<Vec<u64>>,
 }
 
 impl<D: Disk> CrashRecord<D> {
     pub(crate) fn new(disk: D, config: &Config) -> Self {
-        Self { disk, path: config.paths().member.join("running"), times: OnceCell::new() }
+        Self { disk, path: config.paths().member.join("running"), times: OnceLock::new() }
     }
 
     /// Called when the member has started, and so owns its directory.
@@ -37,9 +37,11 @@ impl<D: Disk> CrashRecord<D> {
         let _ = file.and_then(|file| file.write_at(0, lines.join("\n").as_bytes()));
     }
 
-    /// Called when the member has stopped in an orderly way.
+    /// Called when the process ends in an orderly way. If the member never ran, the file is another process's.
     pub(crate) fn record_clean_stop(&self) {
-        let _ = self.disk.remove(&self.path);
+        if self.times.get().is_some() {
+            let _ = self.disk.remove(&self.path);
+        }
     }
 
     fn read(&self) -> Vec<u64> {

@@ -133,6 +133,7 @@ pub(crate) fn run_with(config: Config, extras: ExtraConfig) -> Result<(), String
     let mut process = process.map_err(|error| error.to_string())?;
     process.enable_reexec();
     let config = process.config.clone();
+    let crashes = Arc::clone(&process.crashes);
     let run_member = move || process.run();
     let mut stopped_by = None;
     let interrupt = async {
@@ -150,7 +151,10 @@ pub(crate) fn run_with(config: Config, extras: ExtraConfig) -> Result<(), String
     let files = RepairFiles::new(RealDisk, &config);
     let advice = |damage| standby::advice(&config, &files, &damage);
     match runtime.block_on(run_until_signal(run_member, interrupt))? {
-        Err(signal) => reraise_signal(signal, exit_by_signal),
+        Err(signal) => {
+            crashes.record_clean_stop();
+            reraise_signal(signal, exit_by_signal)
+        }
         Ok(Exit::Stopped) => {
             tracing::info!("closed etcd server");
             stopped_by.map_or(Ok(()), |signal| reraise_signal(signal, exit_by_signal))

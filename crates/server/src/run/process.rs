@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ use etched_member::start::supervisor::{Exit, Host, StopMode, Supervisor};
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 use etched_wal::disk::{Disk, PinnedDisk};
-use tokio::runtime::Runtime;
+use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 
 use super::{
@@ -41,8 +41,12 @@ const UNUSED_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of ENOSPC on Linux and macOS.
 const ENOSPC: i32 = 28;
 
-/// The member's settings and disk, set only if the member owns this process and may re-execute it.
-static REEXEC_CONFIG: OnceLock<(Config, PinnedDisk)> = OnceLock::new();
+/// How long a thread that has panicked waits for the supervisor's thread to re-execute the program.
+const REEXEC_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The member's settings, its disk and the supervisor's runtime. Set only if the member owns this process and may
+/// re-execute it.
+static REEXEC_CONFIG: OnceLock<(Config, PinnedDisk, Handle)> = OnceLock::new();
 
 /// The events that are reported to the owner of a member.
 pub(super) enum Progress<'p> {
@@ -68,7 +72,7 @@ pub(super) struct Process<F> {
     stopped: watch::Receiver<bool>,
     has_panicked: bool,
     notify: F,
-    crashes: CrashRecord<PinnedDisk>,
+    pub(super) crashes: Arc<CrashRecord<PinnedDisk>>,
 }
 
 impl<F: Fn(Progress<'_>)> Process<F> {
@@ -88,7 +92,7 @@ impl<F: Fn(Progress<'_>)> Process<F> {
         };
         let disk = PinnedDisk::default();
         Ok(Self {
-            crashes: CrashRecord::new(disk.clone(), &config),
+            crashes: Arc::new(CrashRecord::new(disk.clone(), &config)),
             config,
             deadline,
             extras,
@@ -105,7 +109,9 @@ impl<F: Fn(Progress<'_>)> Process<F> {
 
     /// Allows [`report_damage_on_panic`] to re-execute this program for a repair.
     pub(super) fn enable_reexec(&mut self) {
-        REEXEC_CONFIG.get_or_init(|| (self.config.clone(), self.disk.clone()));
+        REEXEC_CONFIG.get_or_init(|| {
+            (self.config.clone(), self.disk.clone(), self.runtime.handle().clone())
+        });
         self.has_panicked = std::env::var_os(AFTER_PANIC).is_some();
     }
 
@@ -118,6 +124,9 @@ impl<F: Fn(Progress<'_>)> Process<F> {
             Supervisor::new(&self, self.disk.clone(), config, secret, self.has_panicked).run();
         let exit = run_blocking(run);
         self.ports.release();
+        if matches!(exit, Exit::NotStarted(_)) && self.is_cancelled() {
+            self.crashes.record_clean_stop();
+        }
         exit
     }
 
@@ -214,6 +223,7 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
                 // Refuse new clients while in-flight requests drain.
                 self.ports.release();
                 running.stop();
+                self.crashes.record_clean_stop();
             }
             StopMode::Restart => {
                 self.replaced.set(Some(Arc::clone(&running.state)));
@@ -221,7 +231,6 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
             }
             StopMode::Abort => abort(running, &self.ports),
         }
-        self.crashes.record_clean_stop();
     }
 
     async fn drive<T>(&self, future: impl Future<Output = T>) -> T {
@@ -303,7 +312,7 @@ pub fn report_damage_on_panic() {
         let damage = Damage { kind: DamageKind::Store, reason };
         let line = REEXEC_CONFIG.get().map_or_else(
             || damage.reason.clone(),
-            |(config, disk)| reexec_for_repair(config, disk, &damage),
+            |(config, disk, supervisor)| reexec_for_repair(config, disk, supervisor, &damage),
         );
         tracing::error!(level = "fatal", error = line, "the server is exiting because of an error");
         std::process::exit(1);
@@ -311,7 +320,12 @@ pub fn report_damage_on_panic() {
 }
 
 /// Re-executes the program to repair the member. Returns a message for the operator if that is not possible.
-fn reexec_for_repair(config: &Config, disk: &PinnedDisk, damage: &Damage) -> String {
+fn reexec_for_repair(
+    config: &Config,
+    disk: &PinnedDisk,
+    supervisor: &Handle,
+    damage: &Damage,
+) -> String {
     let files = RepairFiles::new(disk.clone(), config);
     let mut arguments = std::env::args_os();
     let program = std::env::current_exe();
@@ -319,8 +333,43 @@ fn reexec_for_repair(config: &Config, disk: &PinnedDisk, damage: &Damage) -> Str
         && let (Some(name), Ok(program)) = (arguments.next(), program)
         && files.set_damage(damage).is_ok()
     {
-        let error = Command::new(program).arg0(name).args(arguments).env(AFTER_PANIC, "1").exec();
+        let arguments: Vec<_> = arguments.collect();
+        let exec = move || {
+            Command::new(&program).arg0(&name).args(&arguments).env(AFTER_PANIC, "1").exec()
+        };
+        let error = with_original_priority(supervisor, exec);
         return format!("{}; the next start repairs this member ({error})", damage.reason);
     }
     standby::advice(config, &files, damage)
+}
+
+/// Runs `work` on the supervisor's thread. A new program inherits the priority of the thread that calls `exec`, and a
+/// background thread cannot raise its own. During a start or a stop, the supervisor runs no tasks, so the calling thread
+/// does the work after all.
+fn with_original_priority<T: Send + 'static>(
+    supervisor: &Handle,
+    work: impl FnOnce() -> T + Clone + Send + 'static,
+) -> T {
+    let (done, result) = mpsc::channel();
+    let delegated = work.clone();
+    supervisor.spawn(async move { done.send(delegated()) });
+    result.recv_timeout(REEXEC_TIMEOUT).unwrap_or_else(|_| work())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use super::*;
+
+    #[test]
+    fn background_thread_leaves_the_exec_to_the_supervisor_unless_that_is_blocked() {
+        let runtime = crate::run::runtime().unwrap();
+        let executor =
+            |supervisor: &Handle| with_original_priority(supervisor, thread::current).id();
+        let supervisor = runtime.handle().clone();
+        let background = runtime.spawn_blocking(move || executor(&supervisor));
+        assert_eq!(runtime.block_on(background).unwrap(), thread::current().id());
+        assert_eq!(executor(runtime.handle()), thread::current().id());
+    }
 }
