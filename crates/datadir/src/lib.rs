@@ -10,6 +10,7 @@ pub mod export;
 pub mod hash;
 pub mod import;
 pub mod in_place;
+pub mod kept;
 pub mod known_versions;
 pub mod load;
 pub mod offline;

@@ -82,6 +82,12 @@ impl Offline {
         progress.set(records, records);
         let _uninterrupted = registered.finish();
         copy.finish(|| true)?;
+        let compacted = compact_state(&storage)?.scheduled.unwrap_or_default();
+        crate::kept::remove_compacted(&RealDisk, &Paths::below(data_dir, None), compacted)
+            .map_err(|source| StartError::Io {
+                action: "delete a kept database".to_owned(),
+                source,
+            })?;
         Ok(state.format < FORMAT_VERSION)
     }
 

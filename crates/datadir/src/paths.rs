@@ -13,6 +13,8 @@ const STORE_FILE: &str = "db";
 pub const DAMAGE: &str = "damage";
 /// A marker file in `member` that records why the local data differs from the data of a quorum of members.
 pub const OUTVOTED: &str = "outvoted";
+/// The list of past repairs, in `member`.
+pub const REPAIRS: &str = "repairs";
 /// A marker file next to the WAL that records the loss of acknowledged entries.
 pub const LOST_ENTRIES: &str = "lost-entries";
 
@@ -34,6 +36,11 @@ impl Paths {
         let wal = wal_dir.unwrap_or_else(|| member.join("wal"));
         let store = member.join("snap").join(STORE_FILE);
         Self { member, wal, store }
+    }
+
+    /// The directory of the database.
+    pub fn snap(&self) -> &Path {
+        self.store.parent().unwrap_or(&self.member)
     }
 
     fn directories(&self) -> impl Iterator<Item = &Path> {

@@ -46,6 +46,10 @@ pub(super) fn render(text: &mut String, api: &Api) {
     let flags = flags.map(|flag| (format!("setting=\"{flag}\""), 1));
     let help = "1 for each setting of this member that is unsafe or does not match the cluster.";
     family(text, "setting_warning", "gauge", help, flags);
+    let kept = api.member.store.kept_files(api.member.config.paths()).into_iter();
+    let kept = kept.map(|file| (format!("file=\"{}\"", file.name), file.bytes));
+    let help = "Size of each file that a conversion or a repair has kept.";
+    family(text, "kept_file_bytes", "gauge", help, kept);
     render_free_space(text, api.member.space.recent_available_bytes());
     api.member.lifecycle.phase().render(text);
     let help = "Bytes of data that count towards the storage quota.";

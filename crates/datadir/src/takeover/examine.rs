@@ -58,11 +58,14 @@ pub struct EtcdDirectory {
     pub conf_state: Option<ConfState>,
 }
 
+/// The beginning of the name under which a conversion keeps etcd's database.
+pub(crate) const KEPT_PREFIX: &str = "db.etcd";
+
 impl EtcdDirectory {
     /// Returns the preferred file name for the backup link to the database.
     pub fn kept_name(&self) -> String {
         let version = self.version.as_ref().map(|version| format!("-{version}"));
-        format!("db.etcd{}", version.unwrap_or_default())
+        format!("{KEPT_PREFIX}{}", version.unwrap_or_default())
     }
 
     pub const fn applied(&self) -> Applied {

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use etched_datadir::error::StartError;
+use etched_datadir::kept::{self, CorruptDatabase};
 use etched_datadir::takeover::error::TakeOverError;
 use etched_wal::disk::Disk as _;
 use rustix::io::Errno;
@@ -79,10 +80,10 @@ fn quarantined_files_are_deleted_when_free_space_is_less_than_two_stores() {
     let directory = member.files.paths.store.parent().unwrap();
     for number in 1..=3 {
         member.put_store();
-        assert_eq!(
-            files.quarantine(&damage(DamageKind::Store)).unwrap(),
-            format!("*.damaged-{number}")
-        );
+        assert_eq!(files.quarantine(&damage(DamageKind::Store)).unwrap(), number);
+        files
+            .record_repair(DamageKind::Store, Some(CorruptDatabase { number, revision: 5 }))
+            .unwrap();
     }
     member.put_store();
     for (missing_bytes, expected) in [(0, &["db", "db.damaged-3"][..]), (1, &["db"])] {
@@ -92,6 +93,32 @@ fn quarantined_files_are_deleted_when_free_space_is_less_than_two_stores() {
         files.free_space();
         assert_eq!(files.disk.list(directory).unwrap(), expected);
     }
+}
+
+#[test]
+fn only_a_database_recorded_as_corrupt_is_ever_deleted() {
+    let member = Stopped::empty(&[]);
+    let files = &member.files;
+    let repair = |kind, revision: Option<i64>| {
+        member.put_store();
+        let number = files.quarantine(&damage(kind)).unwrap();
+        let corrupt = revision.map(|revision| CorruptDatabase { number, revision });
+        files.record_repair(kind, corrupt).unwrap();
+    };
+    let after_compaction = |revision| {
+        kept::remove_compacted(&files.disk, &files.paths, revision).unwrap();
+        files.disk.list(files.paths.snap()).unwrap()
+    };
+    repair(DamageKind::Store, Some(5));
+    assert_eq!(after_compaction(4), ["db.damaged-1"]);
+    files.set_outvoted("why").unwrap();
+    assert_eq!(after_compaction(5), ["db.damaged-1"], "the store itself is in doubt");
+    assert_eq!(files.outvoted(true).unwrap(), None);
+    assert_eq!(after_compaction(5), [""; 0]);
+    // The last one has no record, like a repair by an older release.
+    DamageKind::ALL.into_iter().rev().for_each(|kind| repair(kind, None));
+    files.free_space();
+    assert_eq!(after_compaction(9), ["db.damaged-2", "db.damaged-3", "db.damaged-4"]);
 }
 
 #[test]

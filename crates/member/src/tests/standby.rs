@@ -409,7 +409,7 @@ async fn repairs_are_limited_per_start_and_per_day() {
     assert!(start.on_failure(bad_row()).is_err());
     for _ in 0..3 {
         assert_eq!(member.files.repair_limit_error(), None);
-        member.files.record_repair(DamageKind::Store).unwrap();
+        member.files.record_repair(DamageKind::Store, None).unwrap();
     }
     assert_has(&member.repair(DamageKind::Store).await, "repaired 5 times within a day");
 }

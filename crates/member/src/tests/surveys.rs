@@ -195,7 +195,8 @@ async fn peer_is_under_repair_until_it_reconnects_or_times_out() {
 
 #[test]
 fn metrics_count_repairs_by_kind() {
-    let text = metrics(&[PastRepair { time: 7, kind: DamageKind::Store }], true);
+    let text =
+        metrics(&[PastRepair { time: 7, kind: DamageKind::Store, corrupt_database: None }], true);
     for line in ["in_progress 1\n", "seconds 7\n", "{kind=\"store\"} 1\n", "{kind=\"member\"} 0\n"]
     {
         assert_has(&text, line);

@@ -50,7 +50,7 @@ const fn describe(condition: Condition) -> Option<[&'static str; 3]> {
     Some(match condition {
         Condition::DirectoryGone => [
             "has lost a directory, and is about to exit",
-            "Its data or WAL directory was deleted, moved, replaced or hidden by a mount.",
+            "Its data or WAL directory was deleted, moved, replaced or hidden by a mount. It accepts no writes.",
             "Put the directory back within 30 seconds, and do not stop any other member. The member's log has the path.",
         ],
         Condition::FileGone => [

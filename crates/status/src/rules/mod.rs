@@ -16,7 +16,7 @@ mod warnings;
 
 use crate::cluster::{Cluster, Member};
 use crate::probe::{LOCAL_PAUSE, Probe, READ_PAUSE};
-use crate::report::{Finding, Health, Report, Row, Severity};
+use crate::report::{Condition, Finding, Health, Report, Row, Severity};
 use crate::state::State;
 use crate::text::printable;
 use facts::Facts;
@@ -40,7 +40,13 @@ pub fn diagnose(cluster: &Cluster) -> Report {
         warnings::findings,
     ];
     let mut all: Vec<Finding> = rules.iter().flat_map(|rule| rule(&facts)).collect();
-    let takes_writes = if cluster.alarms().is_empty() { facts.commits() } else { Some(false) };
+    let serving_voters = facts.voters(|state| state == State::Serving);
+    let spare_voters = serving_voters.len().saturating_sub(cluster.quorum());
+    // A member without its files serves reads, but may be refusing writes.
+    let losses = [Condition::DirectoryGone.id(), Condition::FileGone.id()];
+    let without_files = all.iter().filter(|finding| losses.contains(&finding.id)).count();
+    let commits = facts.commits().filter(|commits| !commits || without_files <= spare_voters);
+    let takes_writes = if cluster.alarms().is_empty() { commits } else { Some(false) };
     let is_settled = !all.iter().any(Finding::blocks_restarts)
         && takes_writes == Some(true)
         && facts.members(|state| state != State::Serving).is_empty()
@@ -55,10 +61,9 @@ pub fn diagnose(cluster: &Cluster) -> Report {
         Some(true) if !unseen.iter().any(|item| item.is_essential) => Health::Healthy,
         _ => Health::Unknown,
     };
-    let serving_voters = facts.voters(|state| state == State::Serving);
-    let spare_voters = serving_voters.len().saturating_sub(cluster.quorum());
     // Voters with a broken link may have a quorum only through the member that would be lost.
     let is_known = facts.voters(State::is_unknown).is_empty()
+        && without_files == 0
         && (spare_voters == 0 || links::are_intact(&facts, &serving_voters));
     let can_lose = facts.commits().filter(|_| is_known).map(|_| spare_voters);
     Report {

@@ -1,4 +1,4 @@
-//! Rules about conditions that members also warn about in their logs: clocks, versions and limits.
+//! Rules about conditions that members also warn about in their logs: clocks, versions, limits and kept files.
 
 use std::collections::BTreeSet;
 
@@ -7,9 +7,9 @@ use super::facts::{Facts, sentences};
 use crate::cluster::Member;
 use crate::probe::ALL;
 use crate::report::{Condition, Finding};
-use crate::scrape::{ClockOffset, REFUSED_FOR_A_LIMIT};
+use crate::scrape::{ClockOffset, REFUSED_FOR_A_LIMIT, Sample};
 use crate::state::State;
-use crate::text::printable;
+use crate::text::{printable, size};
 
 /// The clock difference above which a member is reported. Matches the threshold of the server's log warning.
 const DRIFT_SECONDS_MAX: f64 = 1.0;
@@ -22,8 +22,15 @@ const ADVISED_RELEASES: [(&str, u32); 2] = [("3.5", 33), ("3.6", 14)];
 
 pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
     let mut findings = clocks(facts);
-    let rules =
-        [too_old, old_release, open_files, dropped_audit_lines, refused_requests, slow_watchers];
+    let rules = [
+        too_old,
+        old_release,
+        open_files,
+        dropped_audit_lines,
+        refused_requests,
+        slow_watchers,
+        kept_files,
+    ];
     for member in facts.cluster.responding() {
         findings.extend(rules.iter().filter_map(|rule| rule(facts, member)));
     }
@@ -225,6 +232,24 @@ fn slow_watchers(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
             .advise(
                 "If this persists, a client is reading its events too slowly, and a compaction will cancel its watches.",
                 facts.at_cluster(Some(member), "etchedutl console"),
+            )
+    })
+}
+
+fn kept_files(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
+    let describe = |sample: &Sample| {
+        format!("{} ({})", printable(sample.label("file")), size(sample.value as u64))
+    };
+    let samples = member.scrape()?.samples.iter();
+    let files: Vec<_> =
+        samples.filter(|sample| sample.name == "etched_kept_file_bytes").map(describe).collect();
+    (!files.is_empty()).then(|| {
+        Finding::for_member(Condition::FilesKept, member, "keeps files from a conversion or a repair")
+            .evidence(format!("They may still hold deleted values: {}.", files.join(", ")))
+            .advise(
+                "After a later compaction, etcdctl defrag deletes the database of a conversion or of a repaired \
+                 corruption. Delete the other files yourself, once you no longer need them.",
+                facts.log_command(Some(member)),
             )
     })
 }

@@ -15,7 +15,8 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use etched_cluster::member::Member;
-use etched_datadir::paths::Paths;
+use etched_datadir::kept::{self, CorruptDatabase, QUARANTINE_SUFFIX};
+use etched_datadir::paths::{Paths, REPAIRS};
 use etched_storage::locate_store;
 use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
 use serde::de::DeserializeOwned;
@@ -31,11 +32,7 @@ use crate::state::config::Config;
 const PEERS: &str = "peers";
 pub(crate) const DAMAGE: &str = etched_datadir::paths::DAMAGE;
 pub(crate) const OUTVOTED: &str = etched_datadir::paths::OUTVOTED;
-const REPAIRS: &str = "repairs";
-const QUARANTINE_SUFFIX: &str = ".damaged-";
 
-/// Maximum size of a repair file. A larger file was not written by etched.
-const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of repairs to remember. The oldest are dropped.
 const PAST_REPAIRS_MAX: usize = 1000;
 
@@ -62,6 +59,9 @@ pub struct PastRepair {
     /// Seconds since 1970.
     pub time: u64,
     pub kind: DamageKind,
+    /// The file that the repair has set aside, if it may be deleted later.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub corrupt_database: Option<CorruptDatabase>,
 }
 
 /// Access to one member's repair files.
@@ -167,37 +167,46 @@ impl<D: Disk> RepairFiles<D> {
     ///
     /// # Errors
     /// Returns any I/O error.
-    pub fn record_repair(&self, kind: DamageKind) -> io::Result<()> {
+    pub fn record_repair(
+        &self,
+        kind: DamageKind,
+        corrupt_database: Option<CorruptDatabase>,
+    ) -> io::Result<()> {
         let mut repairs = self.past_repairs();
-        repairs.push(PastRepair { time: unix_time(), kind });
+        repairs.push(PastRepair { time: unix_time(), kind, corrupt_database });
         repairs.drain(..repairs.len().saturating_sub(PAST_REPAIRS_MAX));
         self.write(REPAIRS, &repairs)?;
         self.clear_damage()
     }
 
-    /// Deletes the files quarantined by earlier repairs. The latest repair's files are kept, unless the volume lacks
-    /// space for a new store.
+    /// Deletes the corrupt databases of earlier repairs. The latest repair's file is kept, unless the volume lacks
+    /// space for a new store. Data that conflicted, or whose WAL was lost, always stays.
     pub fn free_space(&self) {
         let store_bytes =
             self.disk.open(&self.paths.store, OpenMode::Read).and_then(|file| file.size());
         let free = self.disk.free_bytes(&self.paths.member).unwrap_or(u64::MAX);
         let keeps_last = free / 2 >= store_bytes.unwrap_or(0);
-        let (quarantined, last) = self.quarantined_files();
-        for (path, _) in quarantined.iter().filter(|(_, number)| !keeps_last || *number < last) {
-            if let Err(error) = self.disk.remove(path) {
+        let last = self.last_quarantine();
+        for database in kept::corrupt_databases(&self.disk, &self.paths) {
+            let path = database.path(&self.paths);
+            if (!keeps_last || database.number < last)
+                && let Err(error) = self.disk.remove(&path)
+                && error.kind() != io::ErrorKind::NotFound
+            {
                 tracing::warn!(path = %path.display(), %error, "failed to remove a file left by an earlier repair");
             }
         }
     }
 
-    /// Renames the database file, and for [`DamageKind::Member`] also the WAL files. Returns the pattern of the new
+    /// Renames the database file, and for [`DamageKind::Member`] also the WAL files. Returns the number in the new
     /// names. Each file stays in its directory, because the directories may be on different volumes.
     ///
     /// # Errors
     /// Returns any I/O error. The next start resumes the repair.
-    pub fn quarantine(&self, damage: &Damage) -> io::Result<String> {
+    pub fn quarantine(&self, damage: &Damage) -> io::Result<u64> {
         self.set_damage(damage)?;
-        let suffix = format!("{QUARANTINE_SUFFIX}{}", self.quarantined_files().1 + 1);
+        let number = self.last_quarantine() + 1;
+        let suffix = format!("{QUARANTINE_SUFFIX}{number}");
         let is_damaged = |name: &str| {
             let is_wal_file = name.ends_with(".wal") || name == lost_entries::MARKER;
             self.paths.store.ends_with(name) || is_wal_file && damage.kind == DamageKind::Member
@@ -209,7 +218,7 @@ impl<D: Disk> RepairFiles<D> {
             }
             self.disk.sync_dir(directory)?;
         }
-        Ok(format!("*{suffix}"))
+        Ok(number)
     }
 
     /// Returns the database and WAL directories that exist, each with its file names.
@@ -218,17 +227,13 @@ impl<D: Disk> RepairFiles<D> {
         directories.filter_map(|directory| Some((directory, self.disk.list(directory).ok()?)))
     }
 
-    /// Returns the quarantined files, each with the number of its repair, and the highest repair number.
-    fn quarantined_files(&self) -> (Vec<(PathBuf, u64)>, u64) {
-        let mut files = Vec::new();
-        for (directory, names) in self.directories() {
-            let numbered = |name: &String| {
-                Some((directory.join(name), name.rsplit_once(QUARANTINE_SUFFIX)?.1.parse().ok()?))
-            };
-            files.extend(names.iter().filter_map(numbered));
-        }
-        let last = files.iter().map(|(_, number)| *number).max().unwrap_or(0);
-        (files, last)
+    /// Returns the highest number of a quarantined file. The recorded number of a deleted file counts too, because its
+    /// record must never apply to another file.
+    fn last_quarantine(&self) -> u64 {
+        let names = self.directories().flat_map(|(_, names)| names);
+        let numbers = names.filter_map(|name| name.rsplit_once(QUARANTINE_SUFFIX)?.1.parse().ok());
+        let recorded = kept::corrupt_databases(&self.disk, &self.paths);
+        numbers.chain(recorded.iter().map(|database| database.number)).max().unwrap_or(0)
     }
 
     /// Reads a marker file. Returns `None` only if it does not exist. `from_reason` builds the value for an unreadable
@@ -245,10 +250,7 @@ impl<D: Disk> RepairFiles<D> {
     }
 
     fn read<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
-        let file = self.disk.open(&self.paths.member.join(name), OpenMode::Read).ok()?;
-        let mut bytes = vec![0; file.size().ok().filter(|size| *size <= FILE_BYTES_MAX)? as usize];
-        let length = file.read_at(0, &mut bytes).ok()?;
-        serde_json::from_slice(&bytes[..length]).ok()
+        kept::read_json(&self.disk, &self.paths.member.join(name))
     }
 
     fn write(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
@@ -265,6 +267,11 @@ impl<D: Disk> RepairFiles<D> {
         self.disk.rename(&temp_path, &path)?;
         self.disk.sync_dir(&self.paths.member)
     }
+}
+
+/// Returns the pattern that matches the files of this quarantine.
+pub(crate) fn quarantine_pattern(number: u64) -> String {
+    format!("*{QUARANTINE_SUFFIX}{number}")
 }
 
 fn unix_time() -> u64 {

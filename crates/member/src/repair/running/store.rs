@@ -9,19 +9,22 @@
 //! running.
 
 use std::io;
+use std::path::Path;
 
 use etched_consensus::{Append, Writer};
 use etched_datadir::error::StartError;
+use etched_datadir::import;
+use etched_datadir::kept::CorruptDatabase;
 use etched_datadir::load::OpenStore;
 use etched_proto::etcdserverpb::Metadata;
-use etched_wal::disk::Disk;
+use etched_wal::disk::{Disk, OpenMode};
 use etched_wal::{HardState, SnapshotMark, Wal};
 use prost::Message as _;
 
 use crate::peers::links::received_snapshots::{ReceivedSnapshots, snapshot_path};
 use crate::peers::receive_snapshot::{IncomingSnapshot, StoreBuilder};
-use crate::repair::evidence::damage::Damage;
-use crate::repair::evidence::files::RepairFiles;
+use crate::repair::evidence::damage::{Damage, DamageKind};
+use crate::repair::evidence::files::{RepairFiles, quarantine_pattern};
 use crate::repair::evidence::history::{EMPTY_ORIGIN, FIRST_TERM, LogHistory};
 use crate::repair::evidence::protocol::Caller;
 use crate::state::config::Config;
@@ -168,10 +171,22 @@ impl<D: Disk> Replacement<'_, D> {
         disk.create_dir(directory).map_err(failed)?;
         let builder = StoreBuilder { disk, open, should_continue: &|| true };
         builder.build(&ReceivedSnapshots::default(), directory, mark, rows).map_err(failed)?;
-        let quarantined = files.quarantine(damage).map_err(failed)?;
+        let built = snapshot_path(directory, mark.index);
+        let revision = last_revision(open, &built)?;
+        let number = files.quarantine(damage).map_err(failed)?;
         log.continue_at(files, config, mark)?;
-        disk.rename(&snapshot_path(directory, mark.index), store).map_err(failed)?;
-        disk.sync_dir(directory).and_then(|()| files.record_repair(damage.kind)).map_err(failed)?;
-        Ok(quarantined)
+        disk.rename(&built, store).map_err(failed)?;
+        disk.sync_dir(directory).map_err(failed)?;
+        let corrupt = Some(CorruptDatabase { number, revision }).filter(|database| {
+            damage.kind == DamageKind::Store
+                && disk.open(&database.path(&files.paths), OpenMode::Read).is_ok()
+        });
+        files.record_repair(damage.kind, corrupt).map_err(failed)?;
+        Ok(quarantine_pattern(number))
     }
+}
+
+fn last_revision(open: &OpenStore<'_>, store: &Path) -> Result<i64, StartError> {
+    let (storage, _) = open(store, import::options())?;
+    Ok(storage.view().last()?.map_or(0, |last| last.main))
 }

@@ -6,6 +6,7 @@ use etched_wal::disk::Disk;
 use super::first_start::{self, FirstStart};
 use super::standby_state::{StandbyHost, StandbyState, Step, io};
 use crate::repair::evidence::damage::{Damage, DamageKind};
+use crate::repair::evidence::files::quarantine_pattern;
 use crate::repair::evidence::protocol::{self, Caller, ClusterView, JOIN, JoinRequest, Joined};
 use crate::repair::evidence::survey::Survey;
 use crate::repair::running::join;
@@ -114,12 +115,12 @@ fn start_with_new_id<D: Disk>(
     assert!(damage.is_some() || !state.has_log, "an intact WAL is never discarded");
     let quarantined = damage.map(|damage| {
         files.free_space();
-        files.quarantine(damage)
+        files.quarantine(damage).map(quarantine_pattern)
     });
     let quarantined = quarantined.transpose().map_err(io("set the damaged files aside"))?;
     let id = format!("{member_id:x}");
     if state.has_served {
-        files.record_repair(DamageKind::Member).map_err(io("record the repair"))?;
+        files.record_repair(DamageKind::Member, None).map_err(io("record the repair"))?;
         tracing::warn!(
             "local-member-id" = id,
             "damaged-files" = quarantined,

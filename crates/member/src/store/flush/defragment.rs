@@ -7,13 +7,18 @@
 //! A copy that an operator requested is not throttled. Only one copy runs at a time. As in etcd, other Defragment calls
 //! wait until the copy is in use, but not until the old file is removed. A copy that has begun continues if the client
 //! disconnects. If the member stops, the copy is abandoned, and the next start removes it.
+//!
+//! A requested defragmentation also deletes the [kept databases](etched_datadir::kept) whose history is compacted.
 
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use etched_datadir::kept;
 use etched_failpoints::{Failpoint, hit};
+use etched_proto::etcdserverpb::AlarmType;
 use etched_storage::RetiredFile;
+use etched_wal::disk::{DiskFile as _, PinnedDisk, RealFile};
 use tokio::sync::oneshot;
 
 use crate::lifecycle::{Impairment, Transition};
@@ -48,7 +53,7 @@ const READERS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// still serves requests, because a defragmentation does not block them.
 const STOP_SERVING: Gate = Gate::StopGRPCServiceOnDefrag;
 
-/// The reason why a defragmentation failed. The database file is unchanged.
+/// The reason why a defragmentation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The database file cannot be read or written.
@@ -57,6 +62,9 @@ pub enum Error {
     /// The system cannot start a thread.
     #[error(transparent)]
     Thread(#[from] io::Error),
+    /// The database file was defragmented, but old values remain in another file.
+    #[error("cannot delete a kept database: {0}")]
+    Kept(io::Error),
     /// The member is stopping.
     #[error("the server is stopping")]
     Stopped,
@@ -88,10 +96,15 @@ async fn defragment(state: Arc<MemberState>, is_manual: bool) -> Result<(), Erro
     let (done, receiver) = oneshot::channel();
     let member = Arc::clone(&state);
     let work = move || {
-        let (result, old) = match copy(&member, is_manual) {
-            Ok(old) => (Ok(()), Some(old)),
-            Err(error) => (Err(error), None),
-        };
+        let mut old = None;
+        let mut deleted = Vec::new();
+        let result = copy(&member, is_manual).and_then(|retired| {
+            old = Some(retired);
+            if is_manual {
+                deleted = remove_kept(&member).map_err(Error::Kept)?;
+            }
+            Ok(())
+        });
         // The copy has replaced the old file, so the next defragmentation can begin.
         drop(guard);
         // The client may have canceled the request.
@@ -99,9 +112,24 @@ async fn defragment(state: Arc<MemberState>, is_manual: bool) -> Result<(), Erro
         if let Some(old) = old {
             shrink(&member.raft, &member.store, old);
         }
+        for file in deleted {
+            // If this fails, the operating system frees the space when the file is closed.
+            let _ = file.free_in_steps();
+        }
     };
     state.lifecycle.threads.spawn("defragment", work)?;
     receiver.await.map_err(|_| Error::Stopped)?
+}
+
+/// Deletes the kept databases whose history is compacted, unless the member's own data is in doubt.
+fn remove_kept(member: &MemberState) -> io::Result<Vec<RealFile>> {
+    let is_in_doubt =
+        member.raft.lacks_wal() || member.cluster.read().has_alarm(AlarmType::Corrupt);
+    if is_in_doubt || !member.store.storage.has_device() {
+        return Ok(Vec::new());
+    }
+    let disk = PinnedDisk(member.store.pins.clone());
+    kept::remove_compacted(&disk, &member.config.paths(), member.reader.compact_revision())
 }
 
 fn copy(member: &MemberState, is_manual: bool) -> Result<RetiredFile, Error> {
