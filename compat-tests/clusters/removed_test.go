@@ -53,6 +53,9 @@ func TestTheDirectoriesOfRunningMembersStayDeletedAfterARemoval(t *testing.T) {
 		// Otherwise etcd looks for old files after 30 s, and exits because their directory is gone.
 		members := StartCluster(t, kinds, "--max-wals=0", "--max-snapshots=0").Members
 		lead(t, members, members[0])
+		c := client(t, members[0])
+		lease, err := c.Grant(soon(t), 600)
+		require.NoError(t, err)
 		gone := id(t, members[2])
 		Within(t, time.Minute, "a removal", func() bool {
 			_, err := client(t, members[0]).MemberRemove(soon(t), gone)
@@ -62,15 +65,14 @@ func TestTheDirectoriesOfRunningMembersStayDeletedAfterARemoval(t *testing.T) {
 			// kubeadm also tries more than once, because a file may just be written.
 			Within(t, 20*time.Second, "a deletion", func() bool { return os.RemoveAll(filepath.Join(member.DataDir, "member")) == nil })
 		}
-		// The expiry of a lease takes longer than a round of the background jobs.
-		Within(t, time.Minute, "a lease", func() bool {
-			_, err := client(t, members[0]).Grant(soon(t), 2)
-			return err == nil
-		})
-		Within(t, time.Minute, "its expiry", func() bool {
-			left, err := client(t, members[0]).Leases(soon(t))
-			return err == nil && len(left.Leases) == 0
-		})
+		// Two seconds of the lease take longer than a round of the background jobs.
+		secondsLeft := func() int64 {
+			left, err := c.TimeToLive(soon(t), lease.ID)
+			require.NoError(t, err)
+			return left.TTL
+		}
+		atDeletion := secondsLeft()
+		Within(t, time.Minute, "the passing of time", func() bool { return secondsLeft() < atDeletion-2 })
 		for _, member := range members {
 			require.NoDirExists(t, filepath.Join(member.DataDir, "member"))
 		}

@@ -16,6 +16,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"etched.local/compat-tests/support/harness"
 	"etched.local/compat-tests/support/process"
@@ -91,8 +93,13 @@ func TestRunningServerLeavesRestoredDataUnchanged(t *testing.T) {
 				}
 			}
 			check := requireUntouched(t, m.root)
-			// A second member makes the server write the file `peers`.
-			applyChange(t, m, rootSession.MemberAdd, &pb.MemberAddRequest{PeerURLs: []string{r.learnerURL}, IsLearner: true})
+			// A second member makes the server write the file `peers`. It refuses one once it has noticed the replacement.
+			if err := m.withSession(func(s rootSession) error {
+				_, err := s.MemberAdd(s.ctx, &pb.MemberAddRequest{PeerURLs: []string{r.learnerURL}, IsLearner: true})
+				return err
+			}); err != nil {
+				require.Equal(t, codes.Unavailable, status.Code(err), err)
+			}
 			require.Error(t, m.withSession(func(s rootSession) error {
 				_, err := s.Defragment(s.ctx, &pb.DefragmentRequest{})
 				return err

@@ -81,6 +81,8 @@ errors! {
     LeaderChanged => Unavailable, "etcdserver: leader changed";
     /// The server is shutting down.
     Stopped => Unavailable, "etcdserver: server stopped";
+    /// The member's next start would not find the write. It was not proposed.
+    FilesGone => Unavailable, "etcdserver: the data files of this member were deleted or replaced, so it accepts no writes";
     // The Go client retries even writes when it receives this message, so never return this error after a request has
     // been proposed.
     Redirect => Unavailable, "there is no connection available";

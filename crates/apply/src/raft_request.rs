@@ -248,6 +248,31 @@ pub fn adds_data(mut data: &[u8]) -> bool {
         .is_ok_and(|(tag, _)| growing_kinds.iter().any(|field| *field as u32 == tag))
 }
 
+/// The requests that pass through the log, but whose loss in a restart does no harm. They store nothing, except for a
+/// member's attributes, which it publishes at each start.
+pub const TRANSIENT_KINDS: [RequestKind; 7] = [
+    RequestKind::ClusterMemberAttrSet,
+    RequestKind::Authenticate,
+    RequestKind::AuthStatus,
+    RequestKind::AuthUserGet,
+    RequestKind::AuthUserList,
+    RequestKind::AuthRoleGet,
+    RequestKind::AuthRoleList,
+];
+
+/// Whether an entry is of one of the [`TRANSIENT_KINDS`]. etcd puts the header before them, and etched after them.
+pub fn is_transient(mut data: &[u8]) -> bool {
+    while let Ok((tag, wire)) = decode_key(&mut data) {
+        if tag != HEADER {
+            return TRANSIENT_KINDS.iter().any(|kind| *kind as u32 == tag);
+        }
+        if skip_field(wire, tag, &mut data, DecodeContext::default()).is_err() {
+            break;
+        }
+    }
+    false
+}
+
 /// Whether an entry from [`encode`] revokes a lease.
 pub fn is_lease_revoke(mut data: &[u8]) -> bool {
     decode_key(&mut data).is_ok_and(|(tag, _)| tag == RequestKind::LeaseRevoke as u32)

@@ -11,7 +11,7 @@
 //! Heartbeats and their responses can carry a flag, called the mark, in the lowest bit of `rejectHint`, which etcd also
 //! ignores. A marked heartbeat means that the leader supports proposals that are bound to its term. A marked response
 //! means that the follower avoids leadership. In a heartbeat, the higher bits of `rejectHint` hold the last index
-//! replicated to all members.
+//! replicated to all members. A follower that has lost its WAL marks its responses, and also sets their `logTerm`.
 //!
 //! A leader looking for a successor puts a timestamp in the `index` of its heartbeats. A follower that could lead
 //! echoes the timestamp, and puts its tick delay in the bits above the mark. Both values are in milliseconds, and etcd
@@ -142,6 +142,16 @@ pub(crate) const MARK: u64 = 1;
 /// Whether a heartbeat or its response is marked.
 pub(crate) const fn is_marked(message: &eraftpb::Message) -> bool {
     message.reject_hint & MARK != 0
+}
+
+/// Whether the sender of a heartbeat response has lost its WAL.
+pub(crate) const fn lacks_wal(response: &eraftpb::Message) -> bool {
+    response.log_term != 0
+}
+
+pub(crate) const fn set_lacks_wal(response: &mut eraftpb::Message) {
+    response.log_term = 1;
+    response.reject_hint |= MARK;
 }
 
 /// A follower's offer to take over as leader.

@@ -302,6 +302,9 @@ impl Node {
     }
 
     fn send(&mut self, mut message: eraftpb::Message, output: &mut Output) {
+        if !self.withhold_promises(&mut message) {
+            return;
+        }
         match message.get_msg_type() {
             MessageType::MsgReadIndexResp => self.reads.restore_context(&mut message),
             MessageType::MsgHeartbeat if self.config.fast_failover => {

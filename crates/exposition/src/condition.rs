@@ -129,6 +129,7 @@ conditions! {
     UnknownCondition = "unknown-condition", Warning, BLOCKS, "STATUS.md#warnings";
 
     MemberRepaired = "member-repaired", Note, PASSES, "REPAIR.md#after-a-repair";
+    FilesKept = "files-kept", Note, PASSES, "REPAIR.md#kept-files";
     RestartsRepeated = "restarts-repeated", Note, PASSES, "TROUBLESHOOTING.md#a-member-keeps-restarting";
     ContactedByOtherCluster = "contacted-by-other-cluster", Warning, PASSES, "RESTORE.md#old-members-have-returned";
     SettingIgnored = "setting-ignored", Note, PASSES, "TROUBLESHOOTING.md#a-member-does-not-answer";

@@ -167,6 +167,9 @@ async fn check_reads_and_writes(
     if phase.stop_reason() == Some(StopReason::Requested) {
         return Err(CheckError::Read(Error::Stopped));
     }
+    if raft.lacks_wal() {
+        return Err(CheckError::Read(Error::FilesGone));
+    }
     if phase.has(Impairment::Stalled) && raft.leader().is_some() {
         return Err(CheckError::Stalled(phase));
     }

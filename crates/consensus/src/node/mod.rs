@@ -4,6 +4,7 @@ mod failover;
 mod fitness;
 mod flow;
 mod forwarded;
+mod lost_wal;
 mod preference;
 mod removed_leader;
 mod replicated;
@@ -39,6 +40,7 @@ use flow::Flow;
 pub use flow::FlowLimits;
 use forwarded::Forwarded;
 pub use forwarded::{Binding, Proposed};
+use lost_wal::LostWal;
 use preference::Preference;
 use removed_leader::RemovedLeader;
 use retention::SnapshotHold;
@@ -128,6 +130,7 @@ pub struct Node {
     fitness: Option<Fitness>,
     failover: Failover,
     forwarded: Forwarded,
+    lost_wal: LostWal,
     preference: Preference,
     /// Remaining ticks for which a candidate pauses its election timeout to allow for its voters' fsyncs.
     vote_sync_ticks: usize,
@@ -204,6 +207,7 @@ impl Node {
             fitness: None,
             failover: Failover::default(),
             forwarded: Forwarded::default(),
+            lost_wal: LostWal::default(),
             preference: Preference::default(),
             vote_sync_ticks: 0,
             snapshot_holds: BTreeMap::new(),
@@ -232,6 +236,7 @@ impl Node {
         self.repeat_timeout_now();
         self.tick_failover();
         self.tick_preference();
+        self.transfer_if_wal_is_lost();
         self.transfer_if_unfit();
         self.transfer_if_overtaken();
         self.delay_quorum_check();
@@ -279,7 +284,10 @@ impl Node {
         match kind {
             Type::MsgProp if message.term != 0 && !self.unbind(&mut message) => return Ok(()),
             Type::MsgHeartbeat if is_marked => self.enable_binding(message.term),
-            Type::MsgHeartbeatResp => self.record_peer_preference(from, is_marked),
+            Type::MsgHeartbeatResp => {
+                self.record_peer_preference(from, is_marked);
+                self.record_peer_wal(&message);
+            }
             Type::MsgTimeoutNow if !self.may_campaign() => return Ok(()),
             Type::MsgTimeoutNow => {
                 let leader = MemberId::new(from);
@@ -634,7 +642,7 @@ impl Node {
             self.appended_term_vote != (raft.term, raft.vote)
                 || self.unsynced.iter().any(|append| append.blocks_messages)
         };
-        !self.is_installing() && !waits_for_disk
+        !self.is_installing() && !waits_for_disk && !self.lacks_wal()
     }
 
     /// Returns whether this tick is spent waiting for a vote's fsync, and so does not count towards the election

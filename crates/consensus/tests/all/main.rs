@@ -5,6 +5,7 @@ mod support;
 
 mod failover;
 mod flow;
+mod lost_wal;
 mod members;
 mod messages;
 mod reads;

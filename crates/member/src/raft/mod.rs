@@ -477,7 +477,12 @@ impl<D: Disk> RaftThread<D> {
             self.finish_own_removal();
         }
         if now >= self.expiry.next_pass {
-            self.expiry.next_pass = now + self.propose_due_leases(now);
+            // Without a WAL, the next start would undo a revocation that watchers have seen.
+            let pause = match self.member.raft.lacks_wal() {
+                true => etched_lease::EXPIRY_PASS_INTERVAL,
+                false => self.propose_due_leases(now),
+            };
+            self.expiry.next_pass = now + pause;
         }
     }
 

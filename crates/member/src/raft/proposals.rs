@@ -6,7 +6,7 @@
 //! other members ──> raft, or held until this member can accept them
 //! ```
 //! A proposal may have to wait for a leader, or for the log, apply or the flusher to catch up. It is dropped if its
-//! client stops waiting.
+//! client stops waiting. A member that has lost its WAL refuses changes.
 
 use std::sync::atomic::{Ordering, fence};
 
@@ -69,12 +69,17 @@ impl<D: Disk> RaftThread<D> {
     /// Returns whether [`Self::drain_proposals`] could submit any queued proposal now.
     pub(super) fn can_propose(&self) -> bool {
         let has_local = !self.waiting.is_empty() && self.has_space_for_data()
-            || self.has_changes() && self.node.accepts_conf_changes();
+            || !self.changes.is_empty() && self.node.accepts_conf_changes()
+            || !self.forwarded_changes.is_empty() && self.accepts_forwarded_changes();
         has_local && self.has_leader() && !self.is_behind()
             || !self.forwarded.is_empty() && self.accepts_forwarded()
     }
 
     pub(super) fn drain_proposals(&mut self) -> Result<(), Fatal> {
+        self.node.set_lacks_wal(self.member.raft.lacks_wal(), raft_request::is_transient);
+        if self.node.lacks_wal() {
+            self.refuse_changes();
+        }
         if self.node.leader().is_some() && self.member.raft.leader().is_none() {
             self.end_wait_for_leader();
         }
@@ -198,11 +203,30 @@ impl<D: Disk> RaftThread<D> {
         }
     }
 
+    /// Rejects the queued changes. The server's own notes, such as lease checkpoints, have no waiter and are kept.
+    fn refuse_changes(&mut self) {
+        let waiters = &self.waiters;
+        let mut refused = Vec::new();
+        for queue in [&mut self.waiting, &mut self.next_batch] {
+            queue.retain(|(id, data)| {
+                raft_request::is_transient(data)
+                    || waiters.take(*id).map(|waiter| refused.push(waiter)).is_none()
+            });
+        }
+        refused.extend(self.changes.drain(..).filter_map(|change| waiters.take(change.id)));
+        for waiter in refused {
+            self.respond(waiter, Err(Error::FilesGone));
+        }
+    }
+
     /// Handles a proposal forwarded by a peer, or queues it if it cannot be accepted yet.
     pub(super) fn on_forwarded(&mut self, message: raftpb::Message) {
         // A proposal that is bound to another term is dropped at once.
         let is_stale = ![0, self.node.term()].contains(&message.term());
-        if self.accepts_forwarded() || is_stale {
+        let is_transient = |entry: &raftpb::Entry| raft_request::is_transient(entry.data());
+        let needs_no_wal =
+            || self.has_capacity_for_forwarded() && message.entries.iter().all(is_transient);
+        if self.accepts_forwarded() || is_stale || needs_no_wal() {
             return self.step_proposal(message);
         }
         // After a pause, the message may have waited since the pause began. It must not reach another leader long after
@@ -216,6 +240,10 @@ impl<D: Disk> RaftThread<D> {
     /// Returns whether forwarded proposals can be accepted. A follower only relays them, so the state of its disks is
     /// irrelevant.
     fn accepts_forwarded(&self) -> bool {
+        self.has_capacity_for_forwarded() && !self.leads_without_wal()
+    }
+
+    fn has_capacity_for_forwarded(&self) -> bool {
         let is_behind = || {
             self.log.holds_forwarded_proposals() || self.apply_is_behind() || self.store_is_behind()
         };
@@ -256,11 +284,19 @@ impl<D: Disk> RaftThread<D> {
         }
     }
 
+    fn accepts_forwarded_changes(&self) -> bool {
+        self.node.accepts_conf_changes() && !self.leads_without_wal()
+    }
+
+    fn leads_without_wal(&self) -> bool {
+        self.node.is_leader() && self.node.lacks_wal()
+    }
+
     fn propose_changes(&mut self) -> Result<(), Fatal> {
         // A membership change must not take effect long after its client has timed out.
         self.drop_abandoned_changes();
         let timeout = self.member.config.request_timeout();
-        while self.node.accepts_conf_changes()
+        while self.accepts_forwarded_changes()
             && !self.forwarded_changes.is_empty()
             && let Some(message) = self.forwarded_changes.pop(clock::now(), timeout)
         {

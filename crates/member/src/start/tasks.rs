@@ -78,8 +78,10 @@ async fn run_jobs(member: &Arc<MemberState>) {
         member.lifecycle.published().await;
         upkeep::check::run(store, raft, metrics, threads).await;
     };
+    let is_sole_voter = || member.cluster.read().has_sole_voter(member.member_id.get());
+    let check_files = upkeep::directories::run(ticker, store, raft, threads, is_sole_voter);
     tokio::join!(
-        async { raft.fail(upkeep::directories::run(ticker, store, threads).await) },
+        async { raft.fail(check_files.await) },
         upkeep,
         read_file,
         exposure::monitor(member),

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use etched_apply::error::Error;
-use etched_apply::raft_request::RequestKind;
+use etched_apply::raft_request::{RequestKind, TRANSIENT_KINDS};
 use etched_apply::response::Outcome;
 use etched_authentication::HasCredentials;
 use etched_metrics::{Metrics, TimedRequest};
@@ -77,6 +77,11 @@ impl Proposals {
         };
         cancelled.disarm();
         let mut outcome = self.outcome(waited, started);
+        let is_done = outcome.as_ref().is_ok_and(|outcome| outcome.result.is_ok());
+        if is_done && self.raft.lacks_wal() && !TRANSIENT_KINDS.contains(&kind) {
+            // The WAL was lost while the change was in flight, so it may or may not last.
+            outcome = Err(Error::Timeout);
+        }
         if is_guarded && let Ok(outcome) = &mut outcome {
             remove_guard(outcome);
         }

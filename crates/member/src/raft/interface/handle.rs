@@ -183,6 +183,20 @@ impl RaftHandle {
         self.status.is_learner.load(Ordering::Relaxed)
     }
 
+    /// Whether the next start would not find the WAL, or could not use it. The member then acknowledges no change.
+    pub fn lacks_wal(&self) -> bool {
+        self.status.lacks_wal.load(Ordering::Acquire)
+    }
+
+    /// Returns the previous value.
+    pub(crate) fn set_lacks_wal(&self, lacks_wal: bool) -> bool {
+        let previous = self.status.lacks_wal.swap(lacks_wal, Ordering::AcqRel);
+        if previous != lacks_wal {
+            self.inbox.push(Event::Wake);
+        }
+        previous
+    }
+
     /// Updates [`Self::is_learner`] after a change of the members.
     pub(crate) fn update_is_learner(&self, cluster: &Cluster) {
         let is_learner = cluster.member(self.member_id).is_some_and(|member| member.is_learner);

@@ -36,6 +36,8 @@ pub struct RaftStatus {
     pub is_learner: AtomicBool,
     /// See [`etched_consensus::Node::is_sole_leader`].
     pub(crate) is_sole_leader: AtomicBool,
+    /// See `RaftHandle::lacks_wal`.
+    pub(crate) lacks_wal: AtomicBool,
     /// Bytes of tombstones that fit into the database file, as of its last commit. The flusher updates this before
     /// `stored`.
     pub(crate) deletion_space: AtomicU64,

@@ -39,6 +39,7 @@ pub(crate) struct VolumeSizes {
     pub(crate) available_bytes: u64,
     pub(crate) lacks_directory: bool,
     pub(crate) lacks_file: bool,
+    pub(crate) kept_files: Vec<etched_datadir::kept::KeptFile>,
 }
 
 /// The size of the store. Both fields include records that are not in the file yet, because etcd writes new data to its
@@ -89,6 +90,7 @@ impl Store {
             available_bytes: storage.available_bytes(),
             lacks_directory: false,
             lacks_file: false,
+            kept_files: Vec::new(),
         };
         Self {
             storage,

@@ -9,7 +9,7 @@
 //! | `index` | saves the key index of a large store, for a fast start |
 //! | `preload` | reads the file into a cold page cache |
 //! | `check` | reads the whole file to find damage |
-//! | `directories` | stops the member if its directories are gone or replaced; warns of a deleted file |
+//! | `directories` | refuses writes while files are gone or replaced; stops the member if a directory stays so |
 //!
 //! Each job makes its decisions from the times and sizes passed to it. Jobs change the replicated state only through
 //! ordinary etcd log entries.
