@@ -128,4 +128,5 @@ func TestManualDefragmentationDeletesACorruptDatabaseButNoneWhoseWALWasLost(t *t
 	compactAfterWrite(t, c)
 	defragmentManually(t, victim)
 	require.Equal(t, both[:1], setAside(t, victim))
+	require.NotContains(t, victim.Log(), refusingWrites)
 }

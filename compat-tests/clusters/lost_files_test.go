@@ -136,6 +136,7 @@ func TestMemberWithoutWALHandsOverServesReadsAndCommitsNothing(t *testing.T) {
 			members := StartCluster(t, []Kind{Etched, kind, kind}, StableLeader).Members
 			victim, c := members[0], client(t, members[0])
 			lead(t, members, victim)
+			w := startWriters(t, members[1:], "during")
 			putBack := moveAway(t, victim, lastSegment(t, victim), nil)
 			requireNoChanges(t, c)
 			Within(t, time.Minute, "another leader", func() bool { return leader(t, members) != victim })
@@ -145,6 +146,7 @@ func TestMemberWithoutWALHandsOverServesReadsAndCommitsNothing(t *testing.T) {
 				put(t, writer, "k", fmt.Sprint(round))
 				get(t, c, "k", fmt.Sprint(round))
 			}
+			w.expectOnce(t, victim, "during")
 			requireNoChanges(t, c)
 
 			without(members[1:], next)[0].Kill()

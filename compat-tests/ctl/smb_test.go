@@ -113,6 +113,8 @@ func TestMemberOnSMBShareInstallsSnapshot(t *testing.T) {
 		response, err := caseOn(t, lagging).KV.Range(c.Context(), &pb.RangeRequest{Key: []byte("a"), Serializable: true})
 		return err == nil && len(response.Kvs) == 1
 	})
+	caseOn(t, lagging).Put("a", "2")
+	require.NotContains(t, lagging.Log(), "refusing writes")
 }
 
 func TestStoreSurvivesFaultAtEachReplacementStep(t *testing.T) {
