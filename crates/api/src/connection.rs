@@ -257,11 +257,17 @@ where
     let is_peer = connection.is_peer();
     let builder = builder(&frontend.config, &connection);
     let upgraded = connection.upgraded.clone();
+    let service_socket = socket.handle();
     let service = service_fn(move |mut request: Request<Incoming>| {
         before_body(&mut request);
+        let version = request.version();
+        let socket = service_socket.handle();
         let response =
             handle_http(Arc::clone(&frontend), &connection, request.map(HttpRequestBody::Hyper));
-        async { Ok::<_, std::convert::Infallible>(response.await) }
+        async move {
+            let response = crate::gateway::one_chunk_per_line(response.await, version, socket);
+            Ok::<_, std::convert::Infallible>(response)
+        }
     });
     let connection = builder.serve_connection(TokioIo::new(socket.handle()), service);
     let mut connection = pin!(connection);

@@ -5,9 +5,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use http::header::{HeaderMap, HeaderValue};
 use http_body::{Frame, SizeHint};
 use tonic::Status;
+
+use super::ok_trailers;
 
 /// The source of the messages of a streaming response.
 pub trait ChunkSource: Send {
@@ -106,9 +107,7 @@ impl http_body::Body for Body {
             }
             Self::Trailers => {
                 *this = Self::Empty;
-                let mut trailers = HeaderMap::with_capacity(1);
-                trailers.insert("grpc-status", HeaderValue::from_static("0"));
-                Some(Frame::trailers(trailers))
+                Some(Frame::trailers(ok_trailers()))
             }
             Self::Chunks(source) => match source.as_mut().poll_chunk(cx) {
                 Poll::Pending => return Poll::Pending,
@@ -131,7 +130,7 @@ impl http_body::Body for Body {
                 }
                 Poll::Ready(None) => {
                     *this = Self::Empty;
-                    Some(Frame::trailers(super::trailers(&Status::ok(""))))
+                    Some(Frame::trailers(ok_trailers()))
                 }
             },
         };

@@ -1,10 +1,13 @@
 //! Writes the headers and trailers of gRPC responses. [`Encoding`] names the compression of a call.
 
 use http::Response;
-use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
+use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use tonic::Status;
 
 use crate::grpc::Body;
+
+const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
 /// The compression of a call's requests and responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,14 +33,21 @@ pub fn deadline_exceeded() -> Status {
 
 /// The trailers that end a stream with `status`.
 pub fn trailers(status: &Status) -> HeaderMap {
+    let text = HeaderValue::try_from(percent_encode(status.message()));
+    let text = text.expect("percent-encoded text is a valid header value");
+    trailers_with(HeaderValue::from(status.code() as i32), text)
+}
+
+/// The trailers of a successful call.
+pub(super) fn ok_trailers() -> HeaderMap {
+    trailers_with(HeaderValue::from_static("0"), HeaderValue::from_static(""))
+}
+
+/// As in etcd, the message follows the code even if it is empty. The Erlang client eetcd matches on exactly this list.
+fn trailers_with(code: HeaderValue, message: HeaderValue) -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(2);
-    trailers.insert("grpc-status", HeaderValue::from(status.code() as i32));
-    if !status.message().is_empty() {
-        let text = percent_encode(status.message());
-        let text =
-            HeaderValue::from_str(&text).expect("percent-encoded text is a valid header value");
-        trailers.insert("grpc-message", text);
-    }
+    trailers.insert(GRPC_STATUS, code);
+    trailers.insert(GRPC_MESSAGE, message);
     trailers
 }
 

@@ -11,11 +11,12 @@ mod method;
 mod metrics;
 mod prefix;
 mod request_body;
+mod splitter;
 mod stream;
 
 pub use body::{Body, ChunkSource};
-use encoding::start_headers;
 pub use encoding::{Encoding, deadline_exceeded, trailers};
+use encoding::{ok_trailers, start_headers};
 pub use frame::{
     Framed, GzipMessage, MessageReader, ReceiveProgress, frame, gzip, push_frame, too_large,
 };
@@ -24,6 +25,7 @@ pub use method::{METHODS, Method, MethodKind};
 pub use metrics::MethodCounters;
 pub use prefix::{MessagePosition, PREFIX_LEN, Prefix, split_message, with_prefix};
 pub use request_body::GrpcRequestBody;
+pub use splitter::Splitter;
 pub use stream::{gzip_chunk, stream};
 
 use stream::PrefixedSource;

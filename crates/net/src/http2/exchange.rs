@@ -1,4 +1,8 @@
 //! Runs an exchange: one HTTP/2 request and its response. Each exchange has its own task.
+//!
+//! A gRPC response has the same frames as in etcd, because some clients depend on them:
+//! - The headers are sent with the first message. A call that ends without a message has only trailers.
+//! - Each message starts a DATA frame. A message of up to 16 KiB is one frame, unless a flow-control window cuts it.
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -10,10 +14,15 @@ use h2::{Reason, SendStream};
 use http::header::{CONNECTION, CONTENT_LENGTH, HeaderValue};
 use http::{HeaderMap, Response};
 use http_body::Body as _;
+use tokio::sync::oneshot;
 use tonic::Code;
 
 use super::body::BodyReceiver;
-use crate::grpc::{Body, MessagePosition};
+use crate::grpc::{Body, Splitter};
+
+/// A stream queues at most twice this many frames in h2, and then waits until they are written. h2's own limit counts
+/// only the payload, but a queued frame takes about 300 bytes however small it is.
+const BATCH_FRAMES: u32 = 128;
 
 /// A response with this extension is not sent. Its stream is reset with REFUSED_STREAM instead.
 #[derive(Debug, Clone, Copy)]
@@ -44,21 +53,51 @@ pub(super) async fn run(
         }
     });
     // The headers are dropped before the body is sent.
-    let started =
-        response.await.map(|response| send_headers(response, &mut respond, receiver, is_head));
+    let started = {
+        let Some(mut response) = response.await else { return };
+        let first = poll_fn(|cx| {
+            if let Some(receiver) = &receiver {
+                receiver.poll(cx);
+            }
+            match poll_first_chunk(&mut response, cx) {
+                Poll::Ready(first) => Poll::Ready(Some(first)),
+                Poll::Pending => respond.poll_reset(cx).map(|_| None),
+            }
+        });
+        let Some(first) = first.await else { return };
+        send_headers(response, first, &mut respond, receiver, is_head)
+    };
     let result = match started {
-        Some(Ok(Some(sending))) => sending.await,
-        Some(Err(error)) => Err(error),
-        Some(Ok(None)) | None => return,
+        Ok(Some(sending)) => sending.await,
+        Err(error) => Err(error),
+        Ok(None) => return,
     };
     if let Err(error) = result {
         tracing::debug!(%error, "an answer was cut short");
     }
 }
 
+/// Returns the first chunk of a stream of messages, or no bytes for any other response. A stream that ends without a
+/// message becomes a trailers-only response.
+fn poll_first_chunk(response: &mut Response<Body>, cx: &mut Context<'_>) -> Poll<Bytes> {
+    if matches!(response.body(), Body::Stream(_))
+        && let Some(Ok(frame)) = ready!(Pin::new(response.body_mut()).poll_frame(cx))
+    {
+        match frame.into_data() {
+            Ok(chunk) => return Poll::Ready(chunk),
+            Err(frame) => {
+                response.headers_mut().remove("grpc-encoding");
+                response.headers_mut().extend(frame.into_trailers().unwrap_or_default());
+            }
+        }
+    }
+    Poll::Ready(Bytes::new())
+}
+
 /// Sends the response headers. Returns a future that sends the body, or None if there is no body to send.
 fn send_headers(
     response: Response<Body>,
+    first: Bytes,
     respond: &mut SendResponse<Bytes>,
     receiver: Option<BodyReceiver>,
     is_head: bool,
@@ -71,8 +110,11 @@ fn send_headers(
     head.headers.remove(CONNECTION);
     let end_of_stream = is_head || body.is_end_stream();
     let stream = respond.send_response(Response::from_parts(head, ()), end_of_stream)?;
-    let sending =
-        SendBody { stream, body, waiting: None, position: MessagePosition::default(), receiver };
+    let frames = MessageFrames::default();
+    let mut sending = SendBody { stream, body, waiting: None, frames, receiver };
+    if !first.is_empty() {
+        sending.queue(first);
+    }
     Ok((!end_of_stream).then_some(sending))
 }
 
@@ -88,8 +130,8 @@ struct SendBody {
     body: Body,
     /// Data waiting for flow-control capacity.
     waiting: Option<Bytes>,
-    /// Tracks the gRPC message boundaries in a streaming response.
-    position: MessagePosition,
+    /// Used only for a stream of messages.
+    frames: MessageFrames,
     receiver: Option<BodyReceiver>,
 }
 
@@ -108,12 +150,17 @@ impl Future for SendBody {
             if this.waiting.is_some() {
                 ready!(this.poll_capacity(cx))?;
                 let data = this.waiting.take().unwrap_or_default();
-                let end_of_stream = this.body.is_end_stream();
-                this.stream.send_data(data, end_of_stream)?;
-                if end_of_stream {
-                    return Poll::Ready(Ok(()));
+                if matches!(this.body, Body::Stream(_)) {
+                    this.frames.parts.push(data);
+                } else {
+                    let end_of_stream = this.body.is_end_stream();
+                    this.stream.send_data(data, end_of_stream)?;
+                    if end_of_stream {
+                        return Poll::Ready(Ok(()));
+                    }
                 }
             }
+            ready!(this.frames.poll_send(cx, &mut this.stream))?;
             match ready!(Pin::new(&mut this.body).poll_frame(cx)) {
                 None => return Poll::Ready(this.stream.send_data(Bytes::new(), true)),
                 Some(Err(_)) => return this.reset(Reason::INTERNAL_ERROR),
@@ -127,18 +174,10 @@ impl Future for SendBody {
                             return Poll::Ready(this.stream.send_data(data, true));
                         }
                     }
-                    Ok(data) => {
-                        if matches!(this.body, Body::Stream(_)) {
-                            this.position.advance(&data);
-                        }
-                        // Reserve only one byte. All streams share the client's window, so none may hold capacity that
-                        // it cannot use immediately.
-                        this.stream.reserve_capacity(1);
-                        this.waiting = Some(data);
-                    }
+                    Ok(data) => this.queue(data),
                     Err(frame) => {
                         let trailers = frame.into_trailers().unwrap_or_default();
-                        if !this.position.is_at_boundary() {
+                        if !this.frames.parts.is_complete() {
                             return this.reset(reset_reason(&trailers));
                         }
                         return Poll::Ready(this.stream.send_trailers(trailers));
@@ -150,6 +189,13 @@ impl Future for SendBody {
 }
 
 impl SendBody {
+    /// Reserves flow-control capacity for `data`, which is sent as soon as there is any. All streams share the client's
+    /// window, so none may reserve more. With less, h2 would cut a message on each stream that waits for that window.
+    fn queue(&mut self, data: Bytes) {
+        self.stream.reserve_capacity(data.len());
+        self.waiting = Some(data);
+    }
+
     /// Resets the stream of a response that cannot be completed. Sending a status in the middle of a message would look
     /// like a server bug.
     fn reset(&mut self, reason: Reason) -> Poll<Result<(), StreamError>> {
@@ -166,6 +212,56 @@ impl SendBody {
             }
         }
         Poll::Ready(Ok(()))
+    }
+}
+
+/// Passes each message of a stream to h2 separately. h2 may cut it into several frames, but joins nothing.
+#[derive(Default)]
+struct MessageFrames {
+    parts: Splitter,
+    /// The number of frames in the current batch.
+    count: u32,
+    /// Completes when h2 has written the last frame of the previous batch.
+    written: Option<oneshot::Receiver<()>>,
+}
+
+/// The last frame of a batch. h2 drops it once it is written.
+struct LastFrame {
+    data: Bytes,
+    _written: oneshot::Sender<()>,
+}
+
+impl AsRef<[u8]> for LastFrame {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+impl MessageFrames {
+    /// Ready when the latest chunk has been passed on.
+    fn poll_send(
+        &mut self,
+        cx: &mut Context<'_>,
+        stream: &mut SendStream<Bytes>,
+    ) -> Poll<Result<(), StreamError>> {
+        loop {
+            let ends_batch = self.count == BATCH_FRAMES - 1;
+            if ends_batch && let Some(written) = &mut self.written {
+                // The sender is always dropped without a value.
+                let _ = ready!(Pin::new(written).poll(cx));
+                self.written = None;
+            }
+            let Some(mut data) = self.parts.next_part(usize::MAX) else {
+                return Poll::Ready(Ok(()));
+            };
+            self.count = (self.count + 1) % BATCH_FRAMES;
+            if ends_batch {
+                let (sender, written) = oneshot::channel();
+                self.written = Some(written);
+                data = Bytes::from_owner(LastFrame { data, _written: sender });
+            }
+            stream.send_data(data, false)?;
+        }
     }
 }
 
