@@ -64,7 +64,7 @@ pub(super) async fn read_unary(
         })
         .await?;
     }
-    Ok((Box::pin(Once(Some(grpc::with_prefix(&wire)))), memory))
+    Ok((Box::pin(Some(grpc::with_prefix(&wire))), memory))
 }
 
 /// Returns a stream of the call's messages. As in etcd, the first invalid message ends the stream.
@@ -78,17 +78,6 @@ pub(super) fn read_stream(
         splitter: Some(JsonSplitter::new(frontend, context, body, false)),
         message,
     })
-}
-
-struct Once(Option<Bytes>);
-
-impl ChunkSource for Once {
-    fn poll_chunk(
-        mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Bytes, Status>>> {
-        Poll::Ready(self.0.take().map(Ok))
-    }
 }
 
 struct MessageStream {

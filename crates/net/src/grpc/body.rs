@@ -23,10 +23,25 @@ pub trait ChunkSource: Send {
         false
     }
 
-    /// Whether the source compresses its messages itself. If it does not, and the call uses compression, each chunk
-    /// must consist of whole messages.
+    /// Whether the source compresses its messages itself.
     fn compresses(&self) -> bool {
         false
+    }
+
+    /// Reserves memory for a compressed copy of a large message, until the result is dropped. If this returns None, the
+    /// message is sent uncompressed.
+    fn reserve(&self, _bytes: usize) -> Option<Box<dyn Send>> {
+        Some(Box::new(()))
+    }
+}
+
+/// A source of one chunk.
+impl ChunkSource for Option<Bytes> {
+    fn poll_chunk(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Bytes, Status>>> {
+        Poll::Ready(self.get_mut().take().map(Ok))
     }
 }
 

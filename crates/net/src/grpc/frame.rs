@@ -92,8 +92,11 @@ impl Framed {
         }
     }
 
-    /// Compresses a whole message.
+    /// Compresses a whole message. As in etcd, an empty message stays uncompressed.
     pub fn gzip(self) -> Result<Self, Status> {
+        if self.len() == PREFIX_LEN {
+            return Ok(self);
+        }
         GzipMessage::default().push(&self.into_bytes()[PREFIX_LEN..])?.finish()
     }
 }

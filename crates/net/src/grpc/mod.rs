@@ -6,9 +6,11 @@
 mod body;
 mod encoding;
 mod frame;
+mod gzip;
 mod headers;
 mod method;
 mod metrics;
+mod pacer;
 mod prefix;
 mod request_body;
 mod splitter;
@@ -23,10 +25,11 @@ pub use frame::{
 pub use headers::{GrpcHeaders, find_invalid_base64, format_timeout};
 pub use method::{METHODS, Method, MethodKind};
 pub use metrics::MethodCounters;
+pub use pacer::Pacer;
 pub use prefix::{MessagePosition, PREFIX_LEN, Prefix, split_message, with_prefix};
 pub use request_body::GrpcRequestBody;
 pub use splitter::Splitter;
-pub use stream::{gzip_chunk, stream};
+pub use stream::stream;
 
 use stream::PrefixedSource;
 

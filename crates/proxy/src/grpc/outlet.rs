@@ -61,8 +61,6 @@ struct Queue {
     small: BytesMut,
     bytes: usize,
     backlog: Backlog,
-    /// Whether each chunk must contain whole messages, because it will be compressed.
-    whole_messages: bool,
     end: Option<Status>,
     count: CallGuard,
     is_closed: bool,
@@ -74,17 +72,12 @@ struct Queue {
 }
 
 impl ResponseSender {
-    pub(super) fn new(
-        whole_messages: bool,
-        count: CallGuard,
-        backlog: &Backlog,
-    ) -> (Self, ResponseReceiver) {
+    pub(super) fn new(count: CallGuard, backlog: &Backlog) -> (Self, ResponseReceiver) {
         let queue = Arc::new(Mutex::new(Queue {
             chunks: VecDeque::new(),
             small: BytesMut::new(),
             bytes: 0,
             backlog: backlog.clone(),
-            whole_messages,
             end: None,
             count,
             is_closed: false,
@@ -164,7 +157,7 @@ impl Queue {
         self.small.put_u8(0);
         self.small.put_u32(u32::try_from(length).expect("message size limits are below 4 GiB"));
         self.small.put_slice(first);
-        if rest.len() <= COPIED_BYTES_MAX || self.whole_messages {
+        if rest.len() <= COPIED_BYTES_MAX {
             self.small.put_slice(rest);
         } else {
             let before = self.small.split().freeze();
@@ -192,9 +185,7 @@ impl Queue {
         let chunk = match self.chunks.pop_front() {
             Some(chunk) => chunk,
             None if self.small.is_empty() => return None,
-            None if self.small.len() > CHUNK_BYTES && !self.whole_messages => {
-                self.small.split_to(CHUNK_BYTES).freeze()
-            }
+            None if self.small.len() > CHUNK_BYTES => self.small.split_to(CHUNK_BYTES).freeze(),
             None => self.small.split().freeze(),
         };
         self.release(chunk.len());
@@ -256,7 +247,7 @@ mod tests {
     fn client_buffer_shrinks_when_the_total_backlog_is_large() {
         let backlog = Backlog::default();
         let count = CallGuard::start(&Arc::default(), Method::Watch, None);
-        let (outlet, response) = ResponseSender::new(false, count, &backlog);
+        let (outlet, response) = ResponseSender::new(count, &backlog);
         let message = Bytes::from(vec![0; CHUNK_BYTES]);
         assert!(outlet.try_push(&[], &message) && !outlet.is_full());
         backlog.0.fetch_add(TOTAL_BYTES_MAX, Ordering::Relaxed);

@@ -224,7 +224,7 @@ pub(super) fn serve(
     encoding: Encoding,
     count: CallGuard,
 ) -> Response<Body> {
-    let (outlet, response) = ResponseSender::new(encoding == Encoding::Gzip, count, backlog);
+    let (outlet, response) = ResponseSender::new(count, backlog);
     let stream_key = StreamKey::from_headers(&headers);
     let renewals = Rc::clone(renewals);
     tokio::task::spawn_local(async move {

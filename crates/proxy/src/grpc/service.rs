@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use etched_net::grpc::{
-    self, Body, ChunkSource, Encoding, Framed, GrpcHeaders, GrpcRequestBody, MessageReader, Method,
+    self, Body, ChunkSource, Encoding, GrpcHeaders, GrpcRequestBody, MessageReader, Method,
     MethodKind, with_prefix,
 };
 use etched_net::http2::RequestBody;
@@ -64,16 +64,14 @@ impl Proxy {
             count.received(&message);
         }
         self.check_length(&message)?;
-        if method.kind() == MethodKind::Unary && self.needs_buffering(method, encoding) {
+        if method.kind() == MethodKind::Unary && self.needs_buffering(method) {
             let response = self.buffered_response(method, &headers, &message).await?;
             if let Some(count) = count {
                 count.sent(&[&response]);
             }
-            let framed = Framed::from(with_prefix(&response));
-            let framed = if encoding == Encoding::Gzip { framed.gzip()? } else { framed };
-            return Ok(grpc::unary(framed, encoding, None));
+            return Ok(grpc::stream(Some(with_prefix(&response)), encoding, None));
         }
-        self.forward(method, &headers, message, count).await
+        self.forward(method, encoding, &headers, message, count).await
     }
 
     async fn buffered_response(
@@ -103,6 +101,7 @@ impl Proxy {
     async fn forward(
         &self,
         method: Method,
+        encoding: Encoding,
         headers: &HeaderMap,
         message: Bytes,
         count: &mut Option<CallGuard>,
@@ -121,16 +120,15 @@ impl Proxy {
             let namespace = is_edited.then(|| Arc::clone(&self.namespace));
             let decoder = MessageDecoder::default();
             let source = DecodedBody { method, namespace, received, decoder, limit, count };
-            grpc::stream(source, Encoding::Identity, None)
+            grpc::stream(source, encoding, None)
         } else {
-            grpc::stream(ForwardedBody::new(received, limit, count), Encoding::Identity, None)
+            grpc::stream(ForwardedBody::new(received, limit, count), encoding, None)
         })
     }
 
     /// Whether the proxy has to see the whole response.
-    fn needs_buffering(&self, method: Method, encoding: Encoding) -> bool {
-        encoding == Encoding::Gzip
-            || self.settings.log_messages
+    fn needs_buffering(&self, method: Method) -> bool {
+        self.settings.log_messages
             || method == Method::Authenticate
             || self.namespace.applies_to(method)
             || (self.ordering.is_some() && RevisionOrdering::applies_to(method))

@@ -51,7 +51,7 @@ pub(super) fn serve(
     encoding: Encoding,
     count: CallGuard,
 ) -> Response<Body> {
-    let (outlet, response) = ResponseSender::new(encoding == Encoding::Gzip, count, backlog);
+    let (outlet, response) = ResponseSender::new(count, backlog);
     let client = Client::new(Rc::clone(hub), headers, outlet);
     tokio::task::spawn_local(client.run(reader));
     grpc::stream(response, encoding, None)

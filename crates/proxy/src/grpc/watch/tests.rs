@@ -18,11 +18,7 @@ use crate::grpc::message::{MessageDecoder, decode};
 use crate::grpc::outlet::{Backlog, ResponseReceiver, ResponseSender};
 
 fn outlet() -> (ResponseSender, ResponseReceiver) {
-    ResponseSender::new(
-        false,
-        CallGuard::start(&Arc::default(), Method::Watch, None),
-        &Backlog::default(),
-    )
+    ResponseSender::new(CallGuard::start(&Arc::default(), Method::Watch, None), &Backlog::default())
 }
 
 /// Creates a watcher that has received all events before revision `next`.

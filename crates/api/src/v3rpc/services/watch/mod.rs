@@ -46,8 +46,7 @@ use crate::v3rpc::call::intake;
 use crate::v3rpc::call::redirect::{self, WatchMove};
 use crate::v3rpc::call::{Call, decode_streamed};
 use etched_net::grpc::{
-    Body, ChunkSource, Encoding, GrpcRequestBody, MessageReader, Method, ORDERED_PROGRESS,
-    gzip_chunk,
+    Body, ChunkSource, GrpcRequestBody, MessageReader, Method, ORDERED_PROGRESS,
 };
 use etched_net::origin::{CallContext, CallerId};
 
@@ -110,7 +109,6 @@ pub(crate) fn watch(
         caller: call.context.caller,
         delay: None,
         redirect_due,
-        encoding,
     };
     let mut response = guard.stream(replies, encoding, deadline);
     if let Some(value) = ordered_progress {
@@ -221,7 +219,6 @@ struct WatchResponses {
     /// Set while a failpoint holds `chunks` back.
     delay: Option<Pin<Box<Sleep>>>,
     redirect_due: Option<WatchMove>,
-    encoding: Encoding,
 }
 
 impl ChunkSource for WatchResponses {
@@ -275,8 +272,12 @@ impl ChunkSource for WatchResponses {
             || self.spillable.as_ref().is_some_and(|message| message.is_begun())
     }
 
-    fn compresses(&self) -> bool {
-        true
+    fn reserve(&self, bytes: usize) -> Option<Box<dyn Send>> {
+        let pool = &self.frontend.memory.unsent;
+        if bytes > pool.permit_bytes_max() {
+            return None;
+        }
+        Some(Box::new(pool.try_acquire(self.caller, bytes)?))
     }
 }
 
@@ -302,14 +303,12 @@ impl WatchResponses {
             self.frontend.memory.events / self.frontend.watch_streams.load(Ordering::Relaxed);
         let bytes = share.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES);
         let spillable = self.spillable.as_mut().filter(|_| self.chunks.is_empty());
-        let compresses = self.encoding == Encoding::Gzip && spillable.is_none();
         let (chunk, replies, events) = match spillable {
             Some(message) => {
                 let replies = usize::from(!message.is_begun());
                 (ready!(message.poll_chunk(cx, self.caller, bytes))?, replies, message.events.count)
             }
-            // Only whole messages can be compressed.
-            None => self.chunks.next(if compresses { usize::MAX } else { bytes }),
+            None => self.chunks.next(bytes),
         };
         self.spillable.take_if(|message| message.events.remaining() == 0);
         let api = self.frontend.latest();
@@ -317,7 +316,7 @@ impl WatchResponses {
             observe_duration(&api, started.elapsed().as_secs_f64(), events);
         }
         api.record_sent(Method::Watch, replies as u64, chunk.len());
-        Poll::Ready(if compresses { gzip_chunk(chunk) } else { Ok(chunk) })
+        Poll::Ready(Ok(chunk))
     }
 }
 

@@ -1,7 +1,4 @@
 //! Sends a watch response whose events are in the hub's spill buffer, in chunks.
-//!
-//! Such a message is never compressed, because each stream would need its own compressed copy. gRPC allows any message
-//! on a compressed stream to be sent uncompressed.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
