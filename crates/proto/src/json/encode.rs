@@ -1,10 +1,10 @@
 //! Converts encoded messages to JSON.
 //!
 //! Fields are written in wire order, which is also the order of the `.proto` file (a test in [`crate::schema`] checks
-//! this). A large message can therefore be pushed in chunks, and the encoder buffers at most one incomplete field.
+//! this). A large message can therefore be pushed in chunks. Only an incomplete number or string is buffered.
 
 use bytes::Buf;
-use prost::encoding::decode_varint;
+use prost::encoding::{WireType, decode_key, decode_varint};
 
 use super::{NESTING_MAX, base64};
 use crate::schema::{Field, Kind, MessageId, Schema};
@@ -26,15 +26,25 @@ pub struct Malformed;
 /// Writes one message.
 pub struct Encoder {
     object: ObjectWriter,
-    /// The buffered start of an incomplete field.
+    /// The fields that have been written in part, from the outermost to the innermost.
+    open: Vec<OpenField>,
+    /// The input that cannot be written until more arrives.
     rest: Vec<u8>,
+}
+
+/// A field of a message type or of bytes.
+struct OpenField {
+    /// None for bytes.
+    object: Option<ObjectWriter>,
+    /// The length of the input that is still missing, without that of an open inner field.
+    remaining: usize,
 }
 
 impl Encoder {
     /// Creates an encoder for one message of type `id`.
     pub fn new(id: MessageId, escape: Escape) -> Self {
         let style = Style { escape, camel_case: false };
-        Self { object: ObjectWriter::new(id, style, 0), rest: Vec::new() }
+        Self { object: ObjectWriter::new(id, style, 0), open: Vec::new(), rest: Vec::new() }
     }
 
     /// Writes field names in lowerCamelCase, as Go does for logs, instead of the names in the `.proto` files.
@@ -44,22 +54,65 @@ impl Encoder {
         self
     }
 
-    /// Consumes the next bytes of the message, and appends the JSON of all complete fields to `out`.
+    /// Consumes the next bytes of the message, and appends their JSON to `out`.
     ///
     /// # Errors
     /// The bytes are not a valid message of this type.
     pub fn push(&mut self, wire: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
         if self.rest.is_empty() {
-            let left = self.object.write_fields(wire, out)?;
+            let left = self.write(wire, out)?;
             self.rest.extend_from_slice(left);
             return Ok(());
         }
         self.rest.extend_from_slice(wire);
         let rest = std::mem::take(&mut self.rest);
-        let left = self.object.write_fields(&rest, out)?.len();
+        let left = self.write(&rest, out)?.len();
         self.rest = rest;
         self.rest.drain(..self.rest.len() - left);
         Ok(())
+    }
+
+    /// Writes as much of `wire` as possible, and returns the rest.
+    fn write<'a>(&mut self, mut wire: &'a [u8], out: &mut Vec<u8>) -> Result<&'a [u8], Malformed> {
+        loop {
+            let (mut object, limit) = match self.open.last_mut() {
+                Some(field) => (field.object.as_mut(), field.remaining),
+                None => (Some(&mut self.object), usize::MAX),
+            };
+            let part = &wire[..wire.len().min(limit)];
+            let is_complete = part.len() == limit;
+            let mut left = match &mut object {
+                Some(object) => object.write_fields(part, out)?,
+                None => {
+                    // Base64 encodes groups of three bytes.
+                    let (groups, left) =
+                        part.split_at(part.len() - if is_complete { 0 } else { part.len() % 3 });
+                    base64::encode(groups, out);
+                    left
+                }
+            };
+            if is_complete {
+                if !left.is_empty() {
+                    return Err(Malformed);
+                }
+                match object {
+                    Some(object) => object.end(out),
+                    None => out.push(b'"'),
+                }
+                self.open.pop();
+                wire = &wire[limit..];
+                continue;
+            }
+            let inner = object.and_then(|object| object.open_field(&mut left, out));
+            if let Some(field) = self.open.last_mut() {
+                let remaining = limit - (wire.len() - left.len());
+                let inner_bytes = inner.as_ref().map_or(0, |inner| inner.remaining);
+                field.remaining = remaining.checked_sub(inner_bytes).ok_or(Malformed)?;
+            }
+            let Some(inner) = inner else { return Ok(left) };
+            self.open.push(inner);
+            wire = left;
+        }
     }
 
     /// Ends the message.
@@ -67,7 +120,7 @@ impl Encoder {
     /// # Errors
     /// The input ends inside a field.
     pub fn finish(mut self, out: &mut Vec<u8>) -> Result<(), Malformed> {
-        if !self.rest.is_empty() {
+        if !self.rest.is_empty() || !self.open.is_empty() {
             return Err(Malformed);
         }
         self.object.end(out);
@@ -119,6 +172,29 @@ impl ObjectWriter {
             wire = rest;
         }
         Ok(wire)
+    }
+
+    /// Begins the incomplete field in `wire`, and removes its key and length from `wire`. Returns None if the field has
+    /// to be buffered instead.
+    fn open_field(&mut self, wire: &mut &[u8], out: &mut Vec<u8>) -> Option<OpenField> {
+        let mut body = *wire;
+        let (number, WireType::LengthDelimited) = decode_key(&mut body).ok()? else { return None };
+        let remaining = usize::try_from(decode_varint(&mut body).ok()?).ok()?;
+        let fields = &self.schema.message(self.id).fields;
+        let field = fields.iter().find(|field| field.number == number)?;
+        let object = match field.kind {
+            Kind::Message(id) if self.nesting < NESTING_MAX => {
+                Some(Self::new(id, self.style, self.nesting + 1))
+            }
+            Kind::Bytes => None,
+            _ => return None,
+        };
+        self.write_key(field, out);
+        if object.is_none() {
+            out.push(b'"');
+        }
+        *wire = body;
+        Some(OpenField { object, remaining })
     }
 
     fn end(&mut self, out: &mut Vec<u8>) {

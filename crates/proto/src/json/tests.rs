@@ -278,9 +278,21 @@ fn chunked_input_encodes_like_whole_input() {
 }
 
 #[test]
+fn incomplete_value_is_written_as_it_arrives() {
+    let prev_kv = Some(KeyValue { value: vec![7; 3000].into(), ..Default::default() });
+    let wire = pb::PutResponse { header: None, prev_kv }.encode_to_vec();
+    let mut encoder = Encoder::new(id("etcdserverpb.PutResponse"), Escape::Plain);
+    let mut out = Vec::new();
+    encoder.push(&wire[..wire.len() - 1], &mut out).expect("a prefix of a message is accepted");
+    assert_eq!(out, [r#"{"prev_kv":{"value":""#, &"BwcH".repeat(999)].concat().as_bytes());
+}
+
+#[test]
 fn malformed_protobuf_is_an_error() {
     for wire in [
-        &b"\x0a\x05"[..],
+        // A key that is longer than the message that contains it.
+        &b"\x12\x04\x0a\x03a"[..],
+        b"\x0a\x05",
         b"\x0b",
         b"\x08\x01",
         b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff",
@@ -357,6 +369,15 @@ fn json_of(id: MessageId, wire: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     encoder.push(wire, &mut out).expect("the input is valid protobuf");
     encoder.finish(&mut out).expect("the message is complete");
+    for size in [1, 5] {
+        let mut encoder = Encoder::new(id, Escape::Plain);
+        let mut chunked = Vec::new();
+        for chunk in wire.chunks(size) {
+            encoder.push(chunk, &mut chunked).expect("the input is valid protobuf");
+        }
+        encoder.finish(&mut chunked).expect("the message is complete");
+        assert_eq!(chunked, out, "chunks of {size} bytes");
+    }
     out
 }
 
