@@ -19,6 +19,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::oneshot;
 
 /// Maximum number of bytes buffered during one poll. A full buffer is written before the poll ends.
 const BUFFERED_BYTES_MAX: usize = 64 << 10;
@@ -51,6 +52,7 @@ impl<S> BufferedSocket<S> {
             send_buf,
             write_blocked: false,
             unflushed: false,
+            on_flush: None,
         })))
     }
 
@@ -58,6 +60,13 @@ impl<S> BufferedSocket<S> {
     /// it.
     pub fn shorten_reads(&self) {
         self.0.borrow_mut().has_short_reads = true;
+    }
+
+    /// Completes when the connection next flushes, which it does after it has emptied its own buffer.
+    pub fn next_flush(&self) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        self.0.borrow_mut().on_flush = Some(sender);
+        receiver
     }
 
     /// Calls `visit` with the stream.
@@ -168,6 +177,8 @@ struct SocketState<S> {
     write_blocked: bool,
     /// Whether the underlying stream may hold unflushed data. A TLS stream buffers data, but a plain socket does not.
     unflushed: bool,
+    /// See [`BufferedSocket::next_flush`].
+    on_flush: Option<oneshot::Sender<()>>,
 }
 
 /// Bytes waiting to be written to the socket.
@@ -306,8 +317,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for BufferedSocket<S> {
         true
     }
 
-    /// Does nothing, because `run_buffered` flushes after each poll of the connection.
+    /// Writes nothing, because `run_buffered` flushes after each poll of the connection.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if let Some(sender) = self.0.borrow_mut().on_flush.take() {
+            // The receiver may be gone.
+            let _ = sender.send(());
+        }
         Poll::Ready(Ok(()))
     }
 

@@ -11,18 +11,22 @@
 //!
 //! A unary response is one JSON object with a content length. A large unary response is instead sent in chunks while it
 //! is being read. A streaming response has one `{"result":...}` line per message, and may end with an `{"error":...}`
-//! line. Only the current message of a stream is held in memory, and [`request::JSON_SIZE_FACTOR`] bounds the memory of
-//! a request.
+//! line. A stream holds at most one message, or 64 KiB of a watch response. [`request::JSON_SIZE_FACTOR`]
+//! bounds the memory of a request.
 //!
 //! `http/websocket.rs` converts WebSocket connections on these paths into gateway requests.
 
 mod call_metadata;
 mod disconnect;
 mod error;
+mod lines;
+mod long_lines;
+mod messages;
 mod request;
 mod response;
 mod routes;
 
+pub use long_lines::{LineBody, one_chunk_per_line};
 pub use routes::half_close_timeout;
 
 use std::sync::Arc;

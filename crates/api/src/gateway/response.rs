@@ -3,16 +3,18 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use etched_proto::json::{Encoder, Escape, Malformed};
 use etched_proto::schema::MessageId;
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use http::{Response, StatusCode};
-use http_body::Body as _;
 use tonic::Status;
 
 use super::error;
-use etched_net::grpc::{Body, ChunkSource, PREFIX_LEN, Prefix, split_message};
+use super::lines::Lines;
+use super::long_lines::LineLength;
+use super::messages::{Messages, malformed};
+use etched_net::grpc::{Body, ChunkSource, PREFIX_LEN, Pacer, Prefix};
 
 /// Converts the response of a unary method.
 ///
@@ -42,6 +44,7 @@ pub(super) async fn unary(
             first_chunk,
             encoder: Some(encoder),
             remaining,
+            pacer: Pacer::default(),
         }))
     };
     Ok(ok_response(body))
@@ -49,12 +52,15 @@ pub(super) async fn unary(
 
 /// Converts the response of a streaming method. Waits until the first line is ready or the stream ends.
 pub(super) async fn streaming(response: Response<Body>, message: MessageId) -> Response<Body> {
-    let mut lines = Lines { messages: Messages::new(response), buffer: BytesMut::new(), message };
-    match std::future::poll_fn(|cx| lines.poll_line(cx)).await {
-        Ok(Some(first)) => ok_response(Body::Chunks(Box::pin(PrefixedLines {
-            first: Some(first),
-            lines: Some(lines),
-        }))),
+    let length = LineLength::default();
+    let mut lines = Lines::new(Messages::new(response), message, length.clone());
+    match std::future::poll_fn(|cx| lines.poll_next(cx)).await {
+        Ok(Some(first)) => {
+            let lines = PrefixedLines { first: Some(first), lines: Some(lines) };
+            let mut response = ok_response(Body::Chunks(Box::pin(lines)));
+            response.extensions_mut().insert(length);
+            response
+        }
         Ok(None) => Response::new(chunked(Bytes::new())),
         Err(status) => {
             let mut response = Response::new(chunked(error_line(&status)));
@@ -89,46 +95,6 @@ fn error_line(status: &Status) -> Bytes {
     [b"{\"error\":", &error::stream_error(status)[..], b"}\n"].concat().into()
 }
 
-fn malformed(_: Malformed) -> Status {
-    Status::internal("etched: the answer is no message of its type")
-}
-
-/// The data of a gRPC response, and its status.
-struct Messages {
-    body: Body,
-    /// The status of a trailers-only response, which arrives in the headers.
-    header_status: Option<Status>,
-}
-
-impl Messages {
-    fn new(response: Response<Body>) -> Self {
-        let header_status = Status::from_header_map(response.headers());
-        Self { body: response.into_body(), header_status }
-    }
-
-    /// Returns the next bytes, or None once the call has succeeded.
-    fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
-        if let Some(status) = self.header_status.take() {
-            return Poll::Ready(end_of_stream(status));
-        }
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        Poll::Ready(match frame.and_then(Result::ok).map(http_body::Frame::into_data) {
-            None => Ok(None),
-            Some(Ok(data)) => Ok(Some(data)),
-            Some(Err(frame)) => {
-                let status = frame.trailers_ref().and_then(Status::from_header_map);
-                end_of_stream(
-                    status.unwrap_or_else(|| Status::unknown("etched: an answer without a status")),
-                )
-            }
-        })
-    }
-}
-
-fn end_of_stream(status: Status) -> Result<Option<Bytes>, Status> {
-    if status.code() == tonic::Code::Ok { Ok(None) } else { Err(status) }
-}
-
 /// The JSON encoding of a large response, produced incrementally as the gRPC message arrives.
 struct ChunkedJson {
     messages: Messages,
@@ -137,6 +103,7 @@ struct ChunkedJson {
     encoder: Option<Encoder>,
     /// Number of message bytes that have not arrived yet.
     remaining: usize,
+    pacer: Pacer,
 }
 
 impl ChunkSource for ChunkedJson {
@@ -147,6 +114,7 @@ impl ChunkSource for ChunkedJson {
         if let Some(first_chunk) = self.first_chunk.take() {
             return Poll::Ready(Some(Ok(first_chunk)));
         }
+        ready!(self.pacer.poll_ready(cx));
         let Some(mut encoder) = self.encoder.take() else { return Poll::Ready(None) };
         let Poll::Ready(data) = self.messages.poll_data(cx) else {
             self.encoder = Some(encoder);
@@ -159,6 +127,7 @@ impl ChunkSource for ChunkedJson {
         };
         let mut out = Vec::new();
         let pushed = encoder.push(&data, &mut out);
+        self.pacer.spend(data.len());
         self.remaining -= data.len();
         let done = match (pushed, self.remaining) {
             (Ok(()), 0) => encoder.finish(&mut out),
@@ -172,41 +141,8 @@ impl ChunkSource for ChunkedJson {
     }
 }
 
-/// The lines of a streaming response.
-struct Lines {
-    messages: Messages,
-    /// The start of a message that has not arrived completely.
-    buffer: BytesMut,
-    message: MessageId,
-}
-
-impl Lines {
-    /// Returns the next line, or None once the call has succeeded. HTTP/1 sends each line as a separate chunk, because
-    /// some clients treat each chunk as a message.
-    fn poll_line(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
-        loop {
-            if let Some(message) = split_message(&mut self.buffer) {
-                return Poll::Ready(self.line(&message).map(Some).map_err(malformed));
-            }
-            let Some(data) = ready!(self.messages.poll_data(cx))? else {
-                return Poll::Ready(Ok(None));
-            };
-            self.buffer.extend_from_slice(&data);
-        }
-    }
-
-    fn line(&self, message: &[u8]) -> Result<Bytes, Malformed> {
-        let mut out = b"{\"result\":".to_vec();
-        let mut encoder = Encoder::new(self.message, Escape::Html);
-        encoder.push(message, &mut out)?;
-        encoder.finish(&mut out)?;
-        out.extend_from_slice(b"}\n");
-        Ok(out.into())
-    }
-}
-
 /// A body that yields an already encoded first line, then the remaining lines, and a final error line if the call
-/// fails.
+/// fails. A failure within a long line truncates the response.
 struct PrefixedLines {
     first: Option<Bytes>,
     lines: Option<Lines>,
@@ -221,9 +157,10 @@ impl ChunkSource for PrefixedLines {
             return Poll::Ready(Some(Ok(first)));
         }
         let Some(lines) = &mut self.lines else { return Poll::Ready(None) };
-        Poll::Ready(match ready!(lines.poll_line(cx)) {
+        Poll::Ready(match ready!(lines.poll_next(cx)) {
             Ok(Some(line)) => Some(Ok(line)),
             Ok(None) => None,
+            Err(status) if lines.is_inside_line() => Some(Err(status)),
             Err(status) => {
                 self.lines = None;
                 Some(Ok(error_line(&status)))
@@ -239,6 +176,7 @@ mod tests {
     use etched_proto::etcdserverpb::{PutResponse, RangeResponse, ResponseHeader};
     use etched_proto::mvccpb::KeyValue;
     use etched_proto::schema::Schema;
+    use http_body::Body as _;
 
     use super::*;
     use etched_net::grpc;
@@ -251,6 +189,10 @@ mod tests {
     impl ChunkSource for FixedChunks {
         fn poll_chunk(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Chunk>> {
             Poll::Ready(self.0.pop_front())
+        }
+
+        fn rest_of_message(&self) -> Option<Pin<Box<dyn ChunkSource>>> {
+            Some(Box::pin(Self(self.0.clone())))
         }
     }
 
@@ -312,6 +254,17 @@ mod tests {
             });
             assert_eq!(body, Ok([line(1), line(2), line(3)].concat()), "chunks of {size} bytes");
         }
+    }
+
+    #[test]
+    fn error_within_a_long_line_truncates_the_stream() {
+        let kv = KeyValue { value: vec![b'v'; 300].into(), ..Default::default() };
+        let long = grpc::frame(&RangeResponse { kvs: vec![kv; 1000], ..Default::default() });
+        let chunks = [put(1), long.into_bytes().slice(..200_000)].map(Ok);
+        let chunks = chunks.into_iter().chain([Err(Status::unavailable("gone"))]);
+        let response = run(streaming(grpc_response(chunks), id("etcdserverpb.RangeResponse")));
+        let first_line = "{\"result\":{\"header\":{\"revision\":\"1\"}}}\n";
+        assert_eq!(run(text(response.into_body())), Err(first_line.to_owned()));
     }
 
     #[test]

@@ -23,6 +23,12 @@ pub trait ChunkSource: Send {
         false
     }
 
+    /// Returns a second source of the bytes that the current message still lacks. It shares their memory with this
+    /// source. None if the source cannot read ahead.
+    fn rest_of_message(&self) -> Option<Pin<Box<dyn ChunkSource>>> {
+        None
+    }
+
     /// Whether the source compresses its messages itself.
     fn compresses(&self) -> bool {
         false

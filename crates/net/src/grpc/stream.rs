@@ -76,4 +76,8 @@ impl ChunkSource for WithDeadline {
     fn is_inside_message(&self) -> bool {
         self.source.is_inside_message()
     }
+
+    fn rest_of_message(&self) -> Option<Pin<Box<dyn ChunkSource>>> {
+        self.source.rest_of_message()
+    }
 }

@@ -48,6 +48,10 @@ impl ChunkSource for Traced {
         }
         Poll::Ready(chunk)
     }
+
+    fn rest_of_message(&self) -> Option<Pin<Box<dyn ChunkSource>>> {
+        self.source.rest_of_message()
+    }
 }
 
 /// Records the call's final status in its span, after the whole response has been sent.

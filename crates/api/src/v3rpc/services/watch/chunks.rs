@@ -34,6 +34,11 @@ impl Chunks {
         self.replies.is_empty() && !self.is_inside_message()
     }
 
+    /// The rest of the partly encoded reply.
+    pub(super) fn rest_of_message(&self) -> Self {
+        Self { replies: Vec::new(), events: self.events.clone(), large: self.large.clone() }
+    }
+
     /// Estimates the size of the next chunk, so that its buffer can be preallocated. Growing the buffer would copy the
     /// events again.
     fn capacity(&self, bytes: usize) -> usize {

@@ -272,6 +272,14 @@ impl ChunkSource for WatchResponses {
             || self.spillable.as_ref().is_some_and(|message| message.is_begun())
     }
 
+    fn rest_of_message(&self) -> Option<Pin<Box<dyn ChunkSource>>> {
+        Some(Box::pin(RestOfResponse {
+            chunks: self.chunks.rest_of_message(),
+            spillable: self.spillable.as_ref().and_then(|message| message.rest()),
+            caller: self.caller,
+        }))
+    }
+
     fn reserve(&self, bytes: usize) -> Option<Box<dyn Send>> {
         let pool = &self.frontend.memory.unsent;
         if bytes > pool.permit_bytes_max() {
@@ -317,6 +325,27 @@ impl WatchResponses {
         }
         api.record_sent(Method::Watch, replies as u64, chunk.len());
         Poll::Ready(Ok(chunk))
+    }
+}
+
+/// The unsent bytes of one response, which are either in `chunks` or in `spillable`.
+struct RestOfResponse {
+    chunks: Chunks,
+    spillable: Option<SpillableMessage>,
+    caller: CallerId,
+}
+
+impl ChunkSource for RestOfResponse {
+    fn poll_chunk(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Bytes, Status>>> {
+        let this = self.get_mut();
+        match this.spillable.as_mut().filter(|message| message.events.remaining() > 0) {
+            Some(message) => message.poll_chunk(cx, this.caller, CHUNK_BYTES).map(Some),
+            None if this.chunks.is_empty() => Poll::Ready(None),
+            None => Poll::Ready(Some(Ok(this.chunks.next(CHUNK_BYTES).0))),
+        }
     }
 }
 

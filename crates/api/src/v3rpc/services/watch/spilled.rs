@@ -35,6 +35,11 @@ impl SpillableMessage {
         self.head.is_none()
     }
 
+    /// The rest of the message, if it has begun.
+    pub(super) fn rest(&self) -> Option<Self> {
+        self.is_begun().then(|| Self { head: None, events: self.events.clone(), reading: None })
+    }
+
     /// Returns the next chunk, of about `bytes` bytes.
     pub(super) fn poll_chunk(
         &mut self,
