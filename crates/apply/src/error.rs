@@ -243,6 +243,7 @@ impl Error {
             E::DuplicateKey => Self::DuplicateKey,
             E::StreamSorted => Self::StreamSort,
             E::StreamFiltered => Self::StreamFilter,
+            E::Released => Self::Stopped,
             E::Records(_) => return None,
         })
     }

@@ -197,13 +197,18 @@ impl Reader {
         Ok(Some((txn::read_only(&self.core, &snapshot, request)?, snapshot.current)))
     }
 
-    /// Returns the total size of the stored records that the transaction's response would need if it ran now. Records
-    /// are read only to evaluate compares.
+    /// Returns the total size of the records that the transaction's response would need if it ran now. Stops counting
+    /// once the size exceeds `bytes_max`. Records are read only to evaluate compares.
     ///
     /// # Errors
     /// [`Error::Records`].
-    pub fn txn_response_bytes(&self, request: &TxnRequest) -> Result<usize, Error> {
-        crate::response_size::txn_response_bytes(&self.core, &self.core.snapshot(), request)
+    pub fn txn_response_bytes(
+        &self,
+        request: &TxnRequest,
+        bytes_max: usize,
+    ) -> Result<usize, Error> {
+        let snapshot = self.core.snapshot();
+        crate::response_size::txn_response_bytes(&self.core, &snapshot, request, bytes_max)
     }
 
     /// The hash that etcd returns for HashKV at `revision` (0: the current revision), and the current revision.

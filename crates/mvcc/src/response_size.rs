@@ -1,7 +1,10 @@
 //! Estimates the size of a transaction's response without running the transaction.
 //!
 //! Only the branch that would run is measured, and keys are excluded once the branch has deleted or overwritten them.
-//! Values written by the transaction are excluded too, so the estimate is a lower bound.
+//! A key that the branch has put counts for each later range that covers it, regardless of limits and filters.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
 
 use bytes::Bytes;
 use etched_proto::etcdserverpb::{RangeRequest, TxnRequest};
@@ -19,14 +22,16 @@ pub(crate) fn txn_response_bytes(
     core: &Core,
     snapshot: &Snapshot,
     request: &TxnRequest,
+    bytes_max: usize,
 ) -> Result<usize, Error> {
     let mut bytes = 0;
     let mut changed = Intervals::default();
-    let mut puts = 0;
+    let mut puts = BTreeMap::new();
     let mut fails = false;
     Branch::choose(core, snapshot, request, Threads::One)?.try_for_each(&mut |op| {
         let now = |range: &RangeRequest| {
-            needed_bytes(&snapshot.tree, range, snapshot.current, |key| changed.contains(key), puts)
+            let is_changed = |key: &[u8]| changed.contains(key);
+            needed_bytes(&snapshot.tree, range, snapshot.current, is_changed, puts.len())
         };
         let previous = |wanted: bool, key: &Bytes, range_end: Bytes| match wanted {
             true => now(&RangeRequest { key: key.clone(), range_end, ..Default::default() }),
@@ -37,15 +42,19 @@ pub(crate) fn txn_response_bytes(
             Op::Range(range) if range.revision > 0 && !readable.contains(&range.revision) => {
                 fails = true
             }
+            _ if bytes > bytes_max => {}
             Op::Range(range) if range.count_only => {}
-            Op::Range(range) if range.revision <= 0 => bytes += now(range),
+            Op::Range(range) if range.revision <= 0 => {
+                bytes += now(range) + put_bytes(&puts, range)
+            }
             Op::Range(range) => {
                 bytes += needed_bytes(&snapshot.tree, range, range.revision, |_| false, 0)
             }
             Op::Put(put) => {
                 bytes += previous(put.prev_kv, &put.key, Bytes::new());
+                let value = put.value.len() + previous(put.ignore_value, &put.key, Bytes::new());
                 changed.insert_key(&put.key);
-                puts += 1;
+                puts.insert(put.key.clone(), value);
             }
             Op::Delete(delete) => {
                 bytes += previous(delete.prev_kv, &delete.key, delete.range_end.clone());
@@ -59,4 +68,17 @@ pub(crate) fn txn_response_bytes(
         Ok(())
     })?;
     Ok(if fails { 0 } else { bytes })
+}
+
+/// Returns the size of the keys and values in `range` that the transaction has put. `puts` has the size of each value.
+fn put_bytes(puts: &BTreeMap<Bytes, usize>, range: &RangeRequest) -> usize {
+    let bounds = match KeyRange::new(&range.key, &range.range_end) {
+        KeyRange::One(key) => (Bound::Included(key), Bound::Included(key)),
+        KeyRange::Range { from, until: None } => (Bound::Included(from), Bound::Unbounded),
+        KeyRange::Range { from, until: Some(until) } => {
+            (Bound::Included(from), Bound::Excluded(until.max(from)))
+        }
+    };
+    let covered = puts.range::<[u8], _>(bounds);
+    covered.map(|(key, value)| key.len() + if range.keys_only { 0 } else { *value }).sum()
 }

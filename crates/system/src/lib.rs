@@ -3,7 +3,7 @@
 //! shell quoting here.
 //!
 //! ```text
-//! cgroup, GOMEMLIMIT ──> Limits::memory ──a fixed fraction for each use, up to a maximum──> Budgets
+//! machine, cgroup, GOMEMLIMIT ──> Limits::memory ──a fixed fraction for each use, up to a maximum──> Budgets
 //! CPU quota, GOMAXPROCS ──> Limits::cores
 //! ```
 //! The server reads the limits with [`init_limits`]. Tools and simulations do not read them, and so behave the same on
@@ -46,6 +46,8 @@ const MIB: usize = 1 << 20;
 /// The minimum memory limit from which budgets are computed. Lower limits are raised to this value, because the budgets
 /// must have room for the largest requests.
 const LIMIT_MIN: usize = 64 * MIB;
+/// The maximum of [`Budgets::responses`].
+const RESPONSES_MIB: usize = 504;
 
 static PROCESS_LIMITS: OnceLock<Limits> = OnceLock::new();
 
@@ -61,10 +63,10 @@ pub struct Limit {
 /// The resource limits of the process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
-    /// The lower of the cgroup limit and `GOMEMLIMIT`.
+    /// The lowest of the machine's memory, the cgroup limit and `GOMEMLIMIT`.
     pub memory: Option<Limit>,
-    /// The cgroup's limit in bytes.
-    cgroup_memory: Option<usize>,
+    /// The lower of the machine's memory and the cgroup limit, in bytes.
+    hard_memory: Option<usize>,
     /// The minimum of the usable cores, the cgroup quota and `GOMAXPROCS`.
     pub cores: Limit,
     /// Names and values of environment variables that were ignored as invalid.
@@ -119,9 +121,11 @@ impl Budgets {
         self.responses / 9
     }
 
-    /// The part of `responses` for events.
-    pub const fn events(&self) -> usize {
-        self.responses / 9
+    /// The part of `responses` for events. It keeps growing with the limit when `responses` has reached its maximum, so
+    /// that a large machine gives many streams a full outbox.
+    pub fn events(&self) -> usize {
+        let beyond_maximum = (self.limit.unwrap_or(0) / 32).saturating_sub(RESPONSES_MIB / 9 * MIB);
+        self.responses / 9 + beyond_maximum
     }
 
     /// Computes the budgets for a memory limit of `limit` bytes. Without a limit, each budget has its maximum size.
@@ -133,7 +137,7 @@ impl Budgets {
             limit,
             hard_limit: limit,
             requests: part(10, 512),
-            responses: part(9, 504),
+            responses: part(9, RESPONSES_MIB),
             unstored: part(2, 64),
             cache: share_of_limit(1),
             log: part(3, 64),
@@ -149,7 +153,7 @@ impl Limits {
     pub fn budgets(&self, member_limit: Option<usize>) -> Budgets {
         let lowest = |limit: Option<usize>| member_limit.into_iter().chain(limit).min();
         Budgets {
-            hard_limit: lowest(self.cgroup_memory),
+            hard_limit: lowest(self.hard_memory),
             ..Budgets::for_limit(lowest(self.memory.map(|limit| limit.value)))
         }
     }
@@ -169,12 +173,16 @@ impl Limits {
         let lowest = |limits: [Option<Limit>; 2]| {
             limits.into_iter().flatten().min_by_key(|limit| limit.value)
         };
-        let cgroup_memory = cgroup::memory_limit(root);
-        let cgroup_limit = cgroup_memory.map(|value| Limit { value, source: "cgroup" });
-        let memory = lowest([cgroup_limit, from_env("GOMEMLIMIT", go_variables::memory_limit)]);
+        let machine = page_cache::meminfo_bytes(root, "MemTotal:")
+            .and_then(|bytes| usize::try_from(bytes).ok())
+            .map(|value| Limit { value, source: "machine" });
+        let cgroup = cgroup::memory_limit(root).map(|value| Limit { value, source: "cgroup" });
+        let hard_limit = lowest([cgroup, machine]);
+        let hard_memory = hard_limit.map(|limit| limit.value);
+        let memory = lowest([hard_limit, from_env("GOMEMLIMIT", go_variables::memory_limit)]);
         let usable = Limit { value: usable, source: "system" };
         let cores = lowest([Some(usable), from_env("GOMAXPROCS", go_variables::cores)]);
-        Self { memory, cgroup_memory, cores: cores.unwrap_or(usable), ignored }
+        Self { memory, hard_memory, cores: cores.unwrap_or(usable), ignored }
     }
 }
 
@@ -235,6 +243,19 @@ mod tests {
     }
 
     #[test]
+    fn memory_of_the_machine_is_the_limit_unless_the_cgroup_has_a_lower_one() {
+        for (cgroup, value, source) in
+            [("max", 4096, "machine"), ("8192", 4096, "machine"), ("2048", 2048, "cgroup")]
+        {
+            let root = cgroup::tests::version_2(cgroup);
+            std::fs::write(root.path().join("proc/meminfo"), "MemTotal:   4 kB\n").unwrap();
+            let limits = Limits::read(root.path(), 8, |_| None);
+            assert_eq!(limits.memory, Some(Limit { value, source }));
+            assert_eq!(limits.budgets(None).hard_limit, Some(value));
+        }
+    }
+
+    #[test]
     fn invalid_go_variables_are_reported_and_ignored() {
         let read = limits("max", &[("GOMEMLIMIT", "1GB"), ("GOMAXPROCS", "0")]);
         assert_eq!((read.memory, read.cores.value), (None, 8));
@@ -247,5 +268,7 @@ mod tests {
         assert_eq!(requests(Some(256 * MIB)), 80);
         assert_eq!(requests(Some(1)), 20);
         assert_eq!([requests(Some(usize::MAX)), requests(None)], [512, 512]);
+        let events = |limit| Budgets::for_limit(Some(limit * MIB)).events() / MIB;
+        assert_eq!([256, 2048, 32768].map(events), [8, 64, 1024]);
     }
 }

@@ -1,5 +1,5 @@
 //! Estimates how much of a file fits in the operating system's page cache. A cgroup limits that cache, but `GOMEMLIMIT`
-//! does not.
+//! does not. Also reads the size of the machine's memory.
 
 use std::path::Path;
 
@@ -11,11 +11,17 @@ pub fn page_cache_bytes() -> u64 {
 }
 
 fn read(root: &Path) -> Option<u64> {
-    let memory = std::fs::read_to_string(root.join("proc/meminfo")).ok()?;
-    let line = memory.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
-    let kibibytes: u64 = line.split_whitespace().next()?.parse().ok()?;
+    let available = meminfo_bytes(root, "MemAvailable:")?;
     let in_cgroup = cgroup::memory_limit(root).map_or(u64::MAX, |limit| limit as u64 / 2);
-    Some(in_cgroup.min(kibibytes.saturating_mul(1024) / 4 * 3))
+    Some(in_cgroup.min(available / 4 * 3))
+}
+
+/// Returns a size from `/proc/meminfo`, in bytes.
+pub(crate) fn meminfo_bytes(root: &Path, label: &str) -> Option<u64> {
+    let memory = std::fs::read_to_string(root.join("proc/meminfo")).ok()?;
+    let line = memory.lines().find_map(|line| line.strip_prefix(label))?;
+    let kibibytes: u64 = line.split_whitespace().next()?.parse().ok()?;
+    Some(kibibytes.saturating_mul(1024))
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use tonic::Status;
 
 use super::chunked::{self, Sender};
 use super::estimate::Estimate;
-use super::reply::{read_error, respond};
+use super::reply::{RESPONSE_BYTES_MAX, read_error, respond};
 use crate::state::Api;
 use crate::state::memory::{MemoryPermit, MemoryPool, PERMIT_TTL, SMALL_BYTES};
 use crate::v3rpc::read_pool::{on_read_pool, on_read_pool_with_cost};
@@ -75,28 +75,40 @@ impl Reservation {
 }
 
 /// Returns the hard memory limit if a response of `bytes` is too large for it.
-pub(crate) fn exceeded_limit(api: &Api, bytes: usize) -> Option<usize> {
+fn exceeded_limit(api: &Api, bytes: usize) -> Option<usize> {
     api.memory.hard_limit.filter(|limit| bytes > limit / 8 * 3)
 }
 
-/// Checks that a response fits within the memory limit. The response is measured only if its estimate exceeds the
-/// limit. The caller must already have checked the permissions.
+/// Whether a response of `bytes` is too large for the memory limit, or for any gRPC message.
+pub(crate) fn is_too_large(api: &Api, bytes: usize) -> bool {
+    bytes > RESPONSE_BYTES_MAX || exceeded_limit(api, bytes).is_some()
+}
+
+/// Checks that a response fits within the memory limit, and into a gRPC message. The response is measured only if its
+/// estimate is too large. The caller must already have checked the permissions.
 ///
 /// # Errors
-/// The response, at the current revision, would exceed the memory limit.
+/// The response, at the current revision, would be too large.
 pub(crate) async fn check_size(
     api: &Arc<Api>,
     caller: CallerId,
     estimate: Estimate,
     request: impl FnOnce() -> pb::TxnRequest,
 ) -> Result<(), Status> {
-    if exceeded_limit(api, estimate.response_bytes).is_none() {
+    if !is_too_large(api, estimate.response_bytes) {
         return Ok(());
     }
     let task_api = Arc::clone(api);
     let request = request();
-    let measure = move || task_api.member.reader.txn_response_bytes(&request).map_err(read_error);
-    match exceeded_limit(api, on_read_pool(caller, measure).await?) {
+    let measure = move || {
+        task_api.member.reader.txn_response_bytes(&request, RESPONSE_BYTES_MAX).map_err(read_error)
+    };
+    let bytes = on_read_pool(caller, measure).await?;
+    match exceeded_limit(api, bytes) {
+        None if bytes > RESPONSE_BYTES_MAX => Err(Status::resource_exhausted(format!(
+            "etched: the answer does not fit into a gRPC message \
+             of {RESPONSE_BYTES_MAX} bytes; ask for fewer keys, or use RangeStream"
+        ))),
         None => Ok(()),
         Some(limit) => Err(Status::resource_exhausted(format!(
             "etched: the answer does not fit into the server's memory limit \

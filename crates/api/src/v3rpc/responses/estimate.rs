@@ -10,6 +10,8 @@ use pb::compare::CompareTarget;
 use pb::range_request::SortTarget;
 use pb::request_op::Request as Op;
 
+use super::reply::RESPONSE_BYTES_MAX;
+
 /// The cost of visiting a key in the index. Work is measured in bytes.
 const VISIT_COST: usize = 32;
 /// The cost of deleting a key.
@@ -50,6 +52,31 @@ impl Estimate {
     }
 }
 
+/// The sizes of the records that a transaction has put so far. Its later reads may return them.
+#[derive(Debug, Clone, Copy, Default)]
+struct Written {
+    total: usize,
+    largest: usize,
+}
+
+impl Written {
+    fn add(&mut self, put: &pb::PutRequest) {
+        let bytes = put.key.len() + put.value.len() + KEY_BYTES;
+        self.total += bytes;
+        self.largest = self.largest.max(bytes);
+    }
+
+    /// The most that these records add to the response to `range`.
+    fn returned_by(self, range: &pb::RangeRequest) -> Estimate {
+        let response_bytes = match (range.count_only, range.range_end.is_empty()) {
+            (true, _) => 0,
+            (false, true) => self.largest,
+            (false, false) => self.total,
+        };
+        Estimate { response_bytes, ..Estimate::default() }
+    }
+}
+
 /// Makes the estimate for one request.
 pub(crate) struct Estimator<'a> {
     reader: &'a Reader,
@@ -69,19 +96,37 @@ impl<'a> Estimator<'a> {
     }
 
     pub(crate) fn txn(&mut self, txn: &pb::TxnRequest) -> Estimate {
-        let mut branch = |ops: &[pb::RequestOp]| {
-            ops.iter().fold(Estimate::default(), |sum, op| {
-                sum.plus(match &op.request {
-                    Some(Op::RequestRange(range)) => self.range(range),
-                    Some(Op::RequestPut(put)) => self.put(put),
-                    Some(Op::RequestDeleteRange(delete)) => self.delete(delete),
-                    Some(Op::RequestTxn(txn)) => self.txn(txn),
-                    None => Estimate::default(),
-                })
-            })
-        };
-        let larger = branch(&txn.success).combine(branch(&txn.failure), usize::max);
+        self.txn_after(txn, &mut Written::default())
+    }
+
+    fn txn_after(&mut self, txn: &pb::TxnRequest, written: &mut Written) -> Estimate {
+        let mut on_failure = *written;
+        let success = self.branch(&txn.success, written);
+        let larger = success.combine(self.branch(&txn.failure, &mut on_failure), usize::max);
+        written.total = written.total.max(on_failure.total);
+        written.largest = written.largest.max(on_failure.largest);
         txn.compare.iter().fold(larger, |sum, compare| sum.plus(self.compare(compare)))
+    }
+
+    fn branch(&mut self, ops: &[pb::RequestOp], written: &mut Written) -> Estimate {
+        let mut sum = Estimate::default();
+        for op in ops {
+            sum = sum.plus(match &op.request {
+                Some(Op::RequestRange(range)) => self.range(range).plus(written.returned_by(range)),
+                Some(Op::RequestPut(put)) => {
+                    written.add(put);
+                    self.put(put)
+                }
+                Some(Op::RequestDeleteRange(delete)) => self.delete(delete),
+                Some(Op::RequestTxn(txn)) => self.txn_after(txn, written),
+                None => Estimate::default(),
+            });
+            // A larger estimate would change nothing, and would only delay the refusal.
+            if sum.response_bytes > RESPONSE_BYTES_MAX {
+                break;
+            }
+        }
+        sum
     }
 
     pub(crate) fn put(&mut self, put: &pb::PutRequest) -> Estimate {

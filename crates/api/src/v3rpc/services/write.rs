@@ -22,7 +22,7 @@ use crate::state::Api;
 use crate::state::memory::{MemoryPermit, POLL_INTERVAL, SMALL_BYTES};
 use crate::v3rpc::read_pool::on_read_pool;
 use crate::v3rpc::responses::buffered_response::{
-    Reservation, as_txn, check_size, exceeded_limit, send,
+    Reservation, as_txn, check_size, is_too_large, send,
 };
 use crate::v3rpc::responses::estimate::{Estimate, Estimator};
 use crate::v3rpc::responses::reply::{mismatch, respond};
@@ -71,8 +71,8 @@ impl Write {
         api.writes.execute(self.context, credentials, self.kind, &self.body, self.estimate.work)
     }
 
-    /// Whether this member must catch up before measuring the response. That is the case if the response could exceed
-    /// the memory limit, and the member may not have applied the latest keys or permissions.
+    /// Whether this member must catch up before measuring the response. That is the case if there is a memory limit,
+    /// the response could be too large, and the member may not have applied the latest keys or permissions.
     fn must_catch_up(&self, api: &Api) -> bool {
         let max_bytes =
             api.member.config.message_limit().saturating_mul(self.estimate.values_max.into());
@@ -80,7 +80,7 @@ impl Write {
             let position = api.member.raft.log_position();
             !api.member.raft.is_leader() || position.applied < position.commit
         };
-        exceeded_limit(api, max_bytes).is_some() && may_lag()
+        api.memory.hard_limit.is_some() && is_too_large(api, max_bytes) && may_lag()
     }
 
     /// Runs the write after prefetching its previous values and reserving memory for its response.
@@ -161,7 +161,7 @@ impl Write {
         }
         let bytes = self.estimate.response_bytes;
         let pool = &api.memory.write_responses;
-        if exceeded_limit(api, bytes).is_some() {
+        if is_too_large(api, bytes) {
             // Catch up even on the leader. It may have been deposed, and would then measure keys that have already been
             // deleted.
             api.writes.catch_up(&mut self.context).await?;
