@@ -7,6 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -43,4 +44,44 @@ func TestResponseLargerThanAnyMessageIsRejectedBeforeAnyWrite(t *testing.T) {
 		_, err = kv.Txn(t.Context(), txn)
 		require.NoError(t, err, name)
 	}
+}
+
+func TestWatchersBeyondTheBudgetAreRefusedUntilOthersAreCanceled(t *testing.T) {
+	server, _ := startWithMemoryLimitBy(t, InMockCgroup(t, 8<<20), 0)
+	const refusal = "too many watchers for the server's budget of 4194304 bytes"
+	conn := server.Dial(t)
+	stream, err := pb.NewWatchClient(conn).Watch(t.Context())
+	require.NoError(t, err)
+	ask := func(request *pb.WatchRequest) *pb.WatchResponse {
+		require.NoError(t, stream.Send(request))
+		response, err := stream.Recv()
+		require.NoError(t, err)
+		return response
+	}
+	create := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: make([]byte, 1_000_000)}}}
+	for range 3 {
+		require.False(t, ask(create).Canceled)
+	}
+	require.Contains(t, ask(create).CancelReason, refusal)
+
+	// The second call has to watch two long keys.
+	lock := func(lease int64) error {
+		_, err := pb.NewLeaseClient(conn).LeaseGrant(t.Context(), &pb.LeaseGrantRequest{ID: lease, TTL: 600})
+		require.NoError(t, err)
+		_, err = v3lockpb.NewLockClient(conn).Lock(t.Context(), &v3lockpb.LockRequest{Name: make([]byte, 200_000), Lease: lease})
+		return err
+	}
+	other, err := pb.NewWatchClient(conn).Watch(t.Context())
+	require.NoError(t, err)
+	require.NoError(t, other.Send(create))
+	created, err := other.Recv()
+	require.NoError(t, err)
+	require.False(t, created.Canceled)
+	require.NoError(t, lock(1))
+	require.ErrorContains(t, lock(2), refusal)
+
+	for id := range int64(2) {
+		ask(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: id}}})
+	}
+	require.False(t, ask(create).Canceled)
 }

@@ -13,6 +13,14 @@ pub(super) enum Span {
 }
 
 impl Span {
+    /// Like [`Self::as_requested`], but borrows the keys.
+    pub(super) fn as_slices(&self) -> (&[u8], &[u8]) {
+        match self {
+            Self::Key(key) => (key, b""),
+            Self::Range(Interval { start, end }) => (start, end.as_deref().unwrap_or(b"\0")),
+        }
+    }
+
     /// Returns the key and the range end in the form that a request uses.
     pub(super) fn as_requested(&self) -> (Bytes, Bytes) {
         match self {

@@ -24,9 +24,11 @@
 //!    the client's requests are not included, so the caller must check [`Stream::poll_capacity`] before reading the
 //!    next request. [`Hub::set_reserve`] adds capacity that all outboxes share, and [`Hub::enable_spill`] also limits
 //!    the memory used by large revisions.
+//! 5. All watchers together stay within the budget of [`Hub::set_watcher_budget`].
 //!
 //! This crate does not use gRPC, a runtime or a clock. Callers provide the threads and timers.
 
+mod budget;
 mod deliver;
 mod event;
 mod guard;

@@ -80,6 +80,13 @@ impl Memory {
         self.limit.map_or(BYTES_MAX, |limit| BYTES_MAX.min(limit / 64))
     }
 
+    /// Returns the budget for all watchers in bytes. Exceeding it is an error, so it follows the hard limit.
+    pub(crate) fn watcher_budget(&self) -> usize {
+        /// Enough for over a million watchers. Only a large machine allows more.
+        const USUAL_BYTES: usize = 1 << 30;
+        self.hard_limit.map_or(USUAL_BYTES, |limit| (limit / 2).min(USUAL_BYTES).max(limit / 32))
+    }
+
     /// Returns the limits above which large watch events are spilled to disk. Without a memory limit, all events stay
     /// in memory.
     pub(crate) fn spill_limits(&self) -> Option<SpillLimits> {
@@ -260,6 +267,16 @@ mod tests {
 
     async fn wait_for_permit(permit: impl Future<Output = MemoryPermit>) -> Option<MemoryPermit> {
         tokio::time::timeout(PERMIT_TTL, permit).await.ok()
+    }
+
+    #[test]
+    fn watchers_get_half_of_a_small_hard_limit_and_less_of_a_large_one() {
+        let budget_mib = |limit_mib: usize| {
+            let hard_limit = Some(limit_mib << 20);
+            let budgets = Budgets { hard_limit, ..Budgets::for_limit(Some(1 << 20)) };
+            Memory::new(budgets).watcher_budget() >> 20
+        };
+        assert_eq!([256, 2048, 16 << 10, 128 << 10].map(budget_mib), [128, 1024, 1024, 4096]);
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]

@@ -121,6 +121,7 @@ impl Api {
     fn new(member: Arc<MemberState>, run: u64, shared: &Arc<Shared>) -> Arc<Self> {
         shared.spill.set_member(&member);
         member.hub.set_reserve(shared.memory.watch_reserve());
+        member.hub.set_watcher_budget(shared.memory.watcher_budget());
         if let Some(limits) = shared.memory.spill_limits() {
             member.hub.enable_spill(limits, shared.spill.clone());
         }

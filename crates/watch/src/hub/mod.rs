@@ -15,6 +15,7 @@ use rustc_hash::FxHashMap;
 
 use etched_proto::etcdserverpb::WatchResponse;
 
+use super::budget::WatcherBudget;
 use super::deliver::Recipients;
 use super::event::{Event, record_key};
 use super::guard::Access;
@@ -81,6 +82,7 @@ pub(super) struct Inner {
     /// The compact revision. Never decreases.
     pub(super) compacted: i64,
     pub(super) watchers: Slab<Watcher>,
+    budget: WatcherBudget,
     pub(super) streams: Slab<StreamState>,
     pub(super) synced: Index<Id>,
     pub(super) ready: ReadyQueue,
@@ -101,6 +103,8 @@ pub(super) struct StreamState {
     pub(super) user: String,
     /// The stream's watchers, keyed by watch id.
     pub(super) watchers: BTreeMap<i64, Id>,
+    /// The part of the [`WatcherBudget`] that these watchers use.
+    watcher_bytes: usize,
     /// The next id to try when a client does not supply one.
     pub(super) next_watch_id: i64,
     /// Watchers that wait for capacity in the outbox. These are exactly the ones in state [`State::Parked`].
@@ -121,6 +125,7 @@ impl Hub {
             current,
             compacted,
             watchers: Slab::new(),
+            budget: WatcherBudget::UNLIMITED,
             streams: Slab::new(),
             synced: Index::new(),
             ready: ReadyQueue::default(),
@@ -152,6 +157,11 @@ impl Hub {
         self.shared.reserve.set_size(bytes);
     }
 
+    /// Limits the memory of all watchers to `bytes`. Further watchers are refused. By default, there is no limit.
+    pub fn set_watcher_budget(&self, bytes: usize) {
+        self.lock().budget.size = bytes;
+    }
+
     /// Limits the memory for the large responses of [`Self::open_stream_with_spill`]. Only the first call has an effect.
     pub fn enable_spill(&self, limits: SpillLimits, overflow: impl SpillStore + 'static) {
         self.shared
@@ -175,6 +185,7 @@ impl Hub {
             outbox: Arc::clone(&outbox),
             user: String::new(),
             watchers: BTreeMap::new(),
+            watcher_bytes: 0,
             next_watch_id: 0,
             parked: FxHashMap::default(),
             progress_waits_for: None,
@@ -499,7 +510,10 @@ impl Inner {
     /// Removes a watcher.
     pub(super) fn remove_watcher(&mut self, id: Id) {
         self.remove_from_list(id);
-        self.watchers.remove(id);
+        if let Some(watcher) = self.watchers.remove(id) {
+            let stream = self.streams.get_mut(watcher.stream).expect("a watcher has a stream");
+            self.budget.remove(&mut stream.watcher_bytes, &watcher.span);
+        }
     }
 
     /// Removes a stream and its watchers.

@@ -49,6 +49,8 @@ pub enum WatchCreateError {
     EmptyRange,
     /// The stream has a watcher with this id.
     DuplicateId,
+    /// The watcher does not fit into the budget for watchers, which has this many bytes.
+    OverBudget(usize),
 }
 
 impl fmt::Display for WatchCreateError {
@@ -57,6 +59,12 @@ impl fmt::Display for WatchCreateError {
             Self::Compacted => "etcdserver: mvcc: required revision has been compacted",
             Self::EmptyRange => "mvcc: watcher range is empty",
             Self::DuplicateId => "mvcc: duplicate watch ID provided on the WatchStream",
+            Self::OverBudget(bytes) => {
+                return write!(
+                    f,
+                    "etched: too many watchers for the server's budget of {bytes} bytes; cancel unused watchers"
+                );
+            }
         })
     }
 }
@@ -418,7 +426,11 @@ impl Inner {
         let seen = if start == 0 && seen > self.current { seen } else { 0 };
         let span = span_from_request(request)?;
         let stream = self.streams.get_mut(stream_id).expect("an open stream is in the hub");
+        if !self.budget.admits(stream.watcher_bytes, &span) {
+            return Err(WatchCreateError::OverBudget(self.budget.size));
+        }
         let watch_id = stream.claim_id(request.watch_id)?;
+        self.budget.add(&mut stream.watcher_bytes, &span);
         let outbox = Arc::clone(&stream.outbox);
         let head = WatchResponse { watch_id, created: true, ..WatchResponse::default() };
         outbox.push_ahead(Item::Control(self.current.max(seen), Box::new(head)), None, wakes);

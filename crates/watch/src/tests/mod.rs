@@ -1,5 +1,6 @@
 //! Tests of the hub: etcd's behaviour, slow streams, and a model under random interleavings.
 
+mod budget;
 mod etcd_behaviour;
 mod fake_store;
 mod lagging;

@@ -10,7 +10,7 @@ use etched_member::network_thread;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::Event;
 use etched_proto::raw::RawWatchResponse;
-use etched_watch::{Limits, Stream};
+use etched_watch::{Limits, Stream, WatchCreateError};
 use prost::Message as _;
 use tonic::Status;
 
@@ -45,7 +45,7 @@ impl KeyWatch {
     /// Watches `ranges` for changes from `start_revision` on.
     ///
     /// # Errors
-    /// The caller may not read these keys.
+    /// The caller may not read these keys, or the budget for watchers is used up.
     pub(super) async fn open(
         client: &Client,
         ranges: &[pb::RangeRequest],
@@ -83,8 +83,12 @@ impl KeyWatch {
                 filters: filters.clone(),
                 ..Default::default()
             };
-            // If the hub refuses the watch, the stream ends.
-            let _ = api.member.authorizer.create_watch(&stream, &client.credentials, 0, &create)?;
+            let created =
+                api.member.authorizer.create_watch(&stream, &client.credentials, 0, &create)?;
+            // After any other refusal the stream ends, and the caller reads again.
+            if let Err(refusal @ WatchCreateError::OverBudget(_)) = created {
+                return Err(Status::resource_exhausted(refusal.to_string()));
+            }
         }
         let (replies, header, events) = Default::default();
         Ok(Self { frontend: Arc::clone(&client.frontend), stream, replies, header, events })
