@@ -11,6 +11,7 @@
 //!
 //! This crate does not use gRPC, raft, tokio or a clock, and it starts no threads.
 
+mod changes;
 pub mod check;
 mod compact;
 mod compaction_hashes;
@@ -41,6 +42,7 @@ mod tests;
 mod txn;
 mod write;
 
+pub use changes::Change;
 pub use error::Error;
 pub use hash::{CurrentHash, HashJob, KvHash};
 pub use index::SavedIndex;

@@ -1,6 +1,6 @@
 //! Reads of the store on snapshots of the index. Readers and the writer never wait for each other's disk access.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -9,6 +9,7 @@ use etched_proto::etcdserverpb::{RangeRequest, TxnRequest};
 use etched_proto::raw::{RawRangeResponse, RawTxnResponse};
 use rustc_hash::FxHashSet;
 
+use crate::changes::{self, Change};
 use crate::error::Error;
 use crate::hash::{CurrentHash, KvHash};
 use crate::index::{KeyRange, Tree};
@@ -403,6 +404,31 @@ impl Reader {
         let Some(entry) = shared.tree.at(key, revision) else { return Ok(None) };
         let records = self.core.fetch_locked(shared, &[entry.revision()])?;
         Ok(records.into_iter().next().map(|record| record.bytes))
+    }
+
+    /// Returns the changes of a range of keys in the main revisions `revisions`, in no particular order. Each key and
+    /// each change uses up one of `steps`, and the result is `None` if these run out. Changes may be missing if there
+    /// was a compaction.
+    pub fn find_changes(
+        &self,
+        key: &[u8],
+        range_end: &[u8],
+        revisions: Range<i64>,
+        steps: &mut usize,
+    ) -> Option<Vec<Change>> {
+        changes::find(&self.core, KeyRange::new(key, range_end), revisions, steps)
+    }
+
+    /// Reads the records of changes that [`Self::find_changes`] has returned. `revisions` must be ascending. Skips the
+    /// records that a compaction has removed since.
+    ///
+    /// # Errors
+    /// [`RecordsError`] if the disk fails.
+    pub fn records_at(
+        &self,
+        revisions: &[Revision],
+    ) -> Result<Vec<(Revision, Record)>, RecordsError> {
+        changes::read(&self.core, revisions)
     }
 
     /// Calls `visit` for each record whose main revision lies in `from..until`, in order, until it breaks. Records may

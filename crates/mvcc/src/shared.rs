@@ -142,15 +142,21 @@ impl Core {
     /// Reads the records at `revisions`, which must come from the index. The caller must hold a pin or be the writer,
     /// so that the records cannot be pruned.
     pub(crate) fn fetch(&self, revisions: &[Revision]) -> Result<Vec<Record>, Error> {
+        let mut found = self.fetch_from_memory(revisions);
+        // Query storage once for all batches. A batch may span the whole file, so separate queries would reread the
+        // same pages.
+        self.fill_from_storage(revisions, &mut found)?;
+        Ok(unwrap_all(found))
+    }
+
+    /// Looks up each of `revisions` in the memory table.
+    pub(crate) fn fetch_from_memory(&self, revisions: &[Revision]) -> Vec<Option<Record>> {
         let mut found = Vec::with_capacity(revisions.len());
         for batch in revisions.chunks(BATCH) {
             let shared = self.shared.read();
             found.extend(batch.iter().map(|&revision| shared.memory.get(revision).cloned()));
         }
-        // Query storage once for all batches. A batch may span the whole file, so separate queries would reread the
-        // same pages.
-        self.fill_from_storage(revisions, &mut found)?;
-        Ok(unwrap_all(found))
+        found
     }
 
     /// Like [`Self::fetch`], but without copying. `revisions` must be ascending. `visit` receives each record's index

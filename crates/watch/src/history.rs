@@ -1,9 +1,9 @@
 //! The interface by which the hub reads old events from the store.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
-use etched_mvcc::{Error, Reader, Record, RecordsError, Revision};
+use etched_mvcc::{Change, Error, Reader, Record, RecordsError, Revision};
 
 /// Reads old events and values for unsynced watchers and for `prev_kv`.
 ///
@@ -45,9 +45,53 @@ pub trait EventStore: Send + Sync {
 
     /// Prefetches the values for upcoming calls to [`EventStore::kv_at`] with these arguments.
     fn prefetch(&self, _values: &[(&[u8], i64)]) {}
+
+    /// The store's key index. Without one, all events are found with [`EventStore::scan`].
+    fn key_index(&self) -> Option<&dyn KeyIndex> {
+        None
+    }
+}
+
+/// Finds the events of given keys without reading the others. As with [`EventStore::scan`], the results are complete
+/// if the compact revision, read afterwards, is not above their first revision.
+pub trait KeyIndex {
+    /// See [`Reader::find_changes`].
+    fn find(
+        &self,
+        key: &[u8],
+        range_end: &[u8],
+        revisions: Range<i64>,
+        steps: &mut usize,
+    ) -> Option<Vec<Change>>;
+
+    /// See [`Reader::records_at`].
+    ///
+    /// # Errors
+    /// [`RecordsError`] if the disk fails.
+    fn read(&self, revisions: &[Revision]) -> Result<Vec<(Revision, Record)>, RecordsError>;
+}
+
+impl KeyIndex for Reader {
+    fn find(
+        &self,
+        key: &[u8],
+        range_end: &[u8],
+        revisions: Range<i64>,
+        steps: &mut usize,
+    ) -> Option<Vec<Change>> {
+        self.find_changes(key, range_end, revisions, steps)
+    }
+
+    fn read(&self, revisions: &[Revision]) -> Result<Vec<(Revision, Record)>, RecordsError> {
+        self.records_at(revisions)
+    }
 }
 
 impl EventStore for Reader {
+    fn key_index(&self) -> Option<&dyn KeyIndex> {
+        Some(self)
+    }
+
     fn is_cold(&self) -> bool {
         self.is_cold()
     }

@@ -6,7 +6,7 @@ use rustc_hash::FxHashMap;
 use super::interval::{Interval, IntervalTree};
 
 /// The keys of a watcher.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum Span {
     Key(Bytes),
     Range(Interval),

@@ -9,7 +9,7 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 
 /// `start..end`. Without an end, all keys from `start` on.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct Interval {
     pub(super) start: Bytes,
     pub(super) end: Option<Bytes>,

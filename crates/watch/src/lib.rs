@@ -6,7 +6,7 @@
 //!                               │                     v                           v
 //!                            CatchUp::run <── unsynced watchers: started at a past revision, or slow
 //!                               │
-//!                               └── EventStore::scan (reads the store without holding the hub's lock)
+//!                               └── KeyIndex or EventStore::scan (reads the store without holding the hub's lock)
 //! ```
 //! A watcher is *synced* if it has been offered every event up to the hub's revision. Otherwise it is *unsynced*, and
 //! has a cursor: the next revision that it has not been offered. Synced watchers are found by key, and cost nothing
@@ -45,7 +45,7 @@ mod tests;
 mod watcher;
 
 pub use guard::{Access, PermissionCheck};
-pub use history::EventStore;
+pub use history::{EventStore, KeyIndex};
 pub use hub::{Backlog, Budget, CatchUp, Counters, Hub, RoundOutcome, Stream, WatchCreateError};
 pub use outbox::{Limits, SpillableResponse, WakeList};
 pub use spill::{SpillLimits, SpillStore, SpillableEvents, SpilledBytes};

@@ -31,6 +31,9 @@ pub(super) struct Watcher {
     pub(super) recipient_position: usize,
     /// Whether to skip the next periodic progress response, because an event has just told the client the revision.
     pub(super) skips_progress: bool,
+    /// Whether a catch-up round has found too many keys or changes in the key index. Later rounds do not look again
+    /// until the watcher has been synced.
+    pub(super) needs_scan: bool,
     /// The revision up to which the queued responses tell the client that it has all events. It never decreases, and
     /// never exceeds the last revision reported to the hub.
     pub(super) reported: i64,

@@ -161,6 +161,23 @@ impl Tree {
         let _ = self.root.visit_changes((key, from), &mut visit);
     }
 
+    /// Calls `visit` for each of `keys`, even if it is deleted, with its changes from the revision `from` on.
+    pub(crate) fn visit_histories(
+        &self,
+        keys: KeyRange<'_>,
+        from: Revision,
+        mut visit: impl FnMut(&[u8], &mut dyn Iterator<Item = Entry>) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
+        let mut visit = |leaf: &Leaf, slot| visit(leaf.key(slot), &mut leaf.changes(slot, from));
+        match keys {
+            KeyRange::One(key) => self
+                .root
+                .find(key)
+                .map_or(ControlFlow::Continue(()), |(leaf, slot)| visit(leaf, slot)),
+            KeyRange::Range { .. } => self.root.visit_slots(keys.span(), &mut visit),
+        }
+    }
+
     /// Removes the changes that are not visible at `compact_revision` or later, starting at key `from`.
     ///
     /// Each key keeps its newest change up to `compact_revision`, unless that is a tombstone below `compact_revision`.

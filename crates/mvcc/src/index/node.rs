@@ -151,6 +151,22 @@ impl Child {
         ControlFlow::Continue(())
     }
 
+    /// Calls `visit` with the leaf and the slot of each key of the span, even if the key is deleted.
+    pub(super) fn visit_slots(
+        &self,
+        span: Span<'_>,
+        visit: &mut impl FnMut(&Leaf, usize) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
+        match &*self.node {
+            Node::Leaf(leaf) => {
+                leaf.slots(span.from, span.until).try_for_each(|slot| visit(leaf, slot))
+            }
+            Node::Inner(inner) => {
+                inner.children_in(span).try_for_each(|(child, span)| child.visit_slots(span, visit))
+            }
+        }
+    }
+
     /// Calls `visit` for each change, ordered by key and then revision. Starts at revision `from` of `key`.
     pub(super) fn visit_changes<'a>(
         &'a self,

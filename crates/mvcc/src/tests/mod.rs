@@ -1,5 +1,6 @@
 //! Compares the store with a model that keeps every revision.
 
+mod changes;
 mod checks;
 mod edge_cases;
 pub(crate) mod fake;

@@ -3,7 +3,8 @@
 //! ```text
 //! begin (hub locked)   select the first watcher in the queue, and the ready watchers at slightly later revisions
 //!        │
-//! read (no lock)       scan once for all selected watchers; each accepts whole revisions while its stream has capacity
+//! read (no lock)       look up the watchers' keys in the key index, or scan the history once if they have too many keys
+//!        │             or changes; each watcher accepts whole revisions while its stream has capacity
 //!        │
 //! finish (hub locked)  queue the responses; watchers that reached the end also receive the changes made during the
 //!                      round and become synced; the rest return to the queue or wait for capacity
@@ -18,16 +19,16 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etched_mvcc::{Record, RecordsError, Revision};
+use etched_mvcc::{Change, Record, RecordsError, Revision};
 use rustc_hash::FxHashMap;
 
 use super::{Hub, Inner};
 use crate::event::{self, Event};
-use crate::history::EventStore;
-use crate::index::Index;
+use crate::history::{EventStore, KeyIndex};
+use crate::index::{Index, Span};
 use crate::outbox::{EVENT_BYTES, Events, Item, WakeList};
 use crate::slab::Id;
-use crate::watcher::{Cursor, State, WatchOptions};
+use crate::watcher::{Cursor, State, WatchOptions, Watcher};
 
 /// Brings unsynced watchers up to date, in rounds of limited size. Each hub has one.
 #[derive(Debug)]
@@ -40,7 +41,7 @@ pub struct CatchUp {
 pub struct Budget {
     /// Maximum number of watchers.
     pub watchers: usize,
-    /// Maximum number of records to read.
+    /// Maximum number of records to read. Also limits the keys and changes that are visited in the key index.
     pub records: usize,
     /// Maximum total size of the records that match a watcher. The same limit applies separately to the events that
     /// include previous values.
@@ -112,7 +113,7 @@ impl CatchUp {
         inner.raise_compact_revision(compact_revision, &mut wakes);
         inner.finish_round(round, history, &mut wakes)?;
         let has_more_work =
-            (!inner.ready.is_empty() || self.hub.needs_spill()) && !self.hub.is_paused();
+            (inner.has_ready_watchers() || self.hub.needs_spill()) && !self.hub.is_paused();
         Ok(RoundOutcome { worked: true, is_urgent, more: has_more_work, wakes })
     }
 
@@ -160,17 +161,30 @@ struct ActiveRound {
     records: Vec<(Revision, Record)>,
 }
 
+/// The changes that the key index has for the watchers of a round.
+struct FoundChanges {
+    /// In revision order.
+    changes: Vec<Change>,
+    /// For each watcher, a revision from which its keys have not changed. `None` if the budget did not suffice for its
+    /// keys, so that it waits for another round.
+    ends: Vec<Option<i64>>,
+    /// The number of different spans among the watchers.
+    spans: usize,
+}
+
 /// A watcher that takes part in this round.
 #[derive(Debug)]
 struct RoundWatcher {
     id: Id,
+    span: Span,
+    needs_scan: bool,
     cursor: Cursor,
     options: WatchOptions,
     stream_index: usize,
     /// The revision of the last record that the watcher accepted.
     current_revision: i64,
-    /// The revision at which the watcher's stream became full. The watcher receives nothing from this revision onward
-    /// in this round.
+    /// The revision at which the watcher continues, if that is not where the round ends. Usually its stream became
+    /// full there. The watcher receives nothing from this revision onward in this round.
     stopped_at: Option<i64>,
     /// The watcher's events, as indexes into `records`.
     record_indexes: Vec<usize>,
@@ -180,6 +194,7 @@ struct RoundWatcher {
 impl Inner {
     fn begin_round(&mut self, budget: &Budget) -> Option<ActiveRound> {
         debug_assert!(self.new_records.is_none(), "only one round runs at a time");
+        self.continue_unparking();
         let (first, from) = self.ready.front()?;
         let revision_span = i64::try_from(budget.records).unwrap_or(i64::MAX);
         let until = from.saturating_add(revision_span.max(1));
@@ -217,7 +232,7 @@ impl Inner {
                 capacities.len() - 1
             });
             round.index.insert(&watcher.span, round.watchers.len());
-            round.watchers.push(RoundWatcher::new(id, cursor, watcher.options, stream_index));
+            round.watchers.push(RoundWatcher::new(id, watcher, cursor, stream_index));
         }
         let share = (budget.sent / capacities.len()).max(SHARE_MIN);
         round.capacities = capacities.into_iter().map(|capacity| capacity.min(share)).collect();
@@ -305,6 +320,7 @@ impl Inner {
     /// watchers of the same stream could starve this watcher.
     fn deliver(&mut self, round_watcher: &mut RoundWatcher, revision: i64, wakes: &mut WakeList) {
         let watcher = self.watchers.get_mut(round_watcher.id).expect("a reading watcher exists");
+        watcher.needs_scan = round_watcher.needs_scan;
         for events in round_watcher.responses.drain(..) {
             let item = Item::Events {
                 watch_id: watcher.watch_id,
@@ -370,13 +386,84 @@ impl Inner {
 impl ActiveRound {
     fn read(&mut self, history: &dyn EventStore, budget: &Budget) -> Result<(), RecordsError> {
         let mut capacities = self.capacities.clone();
-        self.scan(history, budget)?;
+        let index = history.key_index().filter(|_| !self.watchers[0].needs_scan);
+        match index.and_then(|index| Some((index, self.find_changes(index, budget)?))) {
+            Some((index, found)) => self.read_changes(index, found, budget)?,
+            None => {
+                self.watchers[0].needs_scan = true;
+                self.scan(history, budget)?;
+            }
+        }
         let mut events: Vec<Event<'_>> =
             self.records.iter().map(|(revision, record)| Event::new(*revision, record)).collect();
         let mut prev_kv_budget = budget.bytes.max(1);
         for watcher in &mut self.watchers {
             let capacity = &mut capacities[watcher.stream_index];
             watcher.build_responses(&mut events, capacity, &mut prev_kv_budget, history)?;
+        }
+        Ok(())
+    }
+
+    /// Looks up the watchers' changes in the key index. Returns `None` if the first watcher alone exceeds the budget.
+    fn find_changes(&self, index: &dyn KeyIndex, budget: &Budget) -> Option<FoundChanges> {
+        let mut steps = budget.records;
+        let mut changes = Vec::new();
+        let mut by_span = FxHashMap::default();
+        let mut ends = Vec::with_capacity(self.watchers.len());
+        // The watchers are sorted, so the first watcher of a span finds the changes for the others too.
+        for RoundWatcher { span, cursor, .. } in &self.watchers {
+            let end = *by_span.entry(span).or_insert_with(|| {
+                let (key, range_end) = span.as_slices();
+                let found =
+                    index.find(key, range_end, cursor.next..self.current + 1, &mut steps)?;
+                let end = found.iter().map(|(revision, _)| revision.main + 1).max();
+                changes.extend(found);
+                Some(end.unwrap_or(0))
+            });
+            if end.is_none() && ends.is_empty() {
+                return None;
+            }
+            ends.push(end);
+        }
+        changes.sort_unstable();
+        changes.dedup();
+        Some(FoundChanges { changes, ends, spans: by_span.len() })
+    }
+
+    /// Like [`Self::scan`], but reads only the changes in `found`, and only as many as the streams can take.
+    fn read_changes(
+        &mut self,
+        index: &dyn KeyIndex,
+        found: FoundChanges,
+        budget: &Budget,
+    ) -> Result<(), RecordsError> {
+        // Streams that watch the same keys share their records.
+        let shared_room = found.spans * self.capacities.iter().max().unwrap_or(&0);
+        let mut room = budget.bytes.min(self.capacities.iter().sum()).min(shared_room).max(1);
+        let mut revisions = Vec::new();
+        for changes in found.changes.chunk_by(|a, b| a.0.main == b.0.main) {
+            if room == 0 {
+                self.until = changes[0].0.main;
+                break;
+            }
+            revisions.extend(changes.iter().map(|(revision, _)| *revision));
+            room = room.saturating_sub(changes.iter().map(|(_, bytes)| EVENT_BYTES + bytes).sum());
+        }
+        for (watcher, end) in self.watchers.iter_mut().zip(&found.ends) {
+            if end.is_none() {
+                watcher.stopped_at = Some(watcher.cursor.next);
+            }
+        }
+        let mut active = self.watchers.len();
+        for (revision, record) in index.read(&revisions)? {
+            if self.distribute(revision, &record, &mut active) {
+                self.records.push((revision, record));
+            }
+        }
+        for (watcher, end) in self.watchers.iter_mut().zip(found.ends) {
+            if end.is_some_and(|end| end <= self.until) {
+                watcher.stopped_at.get_or_insert(self.current + 1);
+            }
         }
         Ok(())
     }
@@ -451,11 +538,13 @@ impl ActiveRound {
 }
 
 impl RoundWatcher {
-    const fn new(id: Id, cursor: Cursor, options: WatchOptions, stream_index: usize) -> Self {
+    fn new(id: Id, watcher: &Watcher, cursor: Cursor, stream_index: usize) -> Self {
         Self {
             id,
+            span: watcher.span.clone(),
+            needs_scan: watcher.needs_scan,
             cursor,
-            options,
+            options: watcher.options,
             stream_index,
             current_revision: 0,
             stopped_at: None,

@@ -4,14 +4,13 @@ mod catch_up;
 mod resume;
 mod stream;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 
 use bytes::Bytes;
 use etched_mvcc::{Record, RecordsError, Revision};
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use rustc_hash::FxHashMap;
 
 use etched_proto::etcdserverpb::WatchResponse;
 
@@ -33,6 +32,9 @@ pub use stream::{Backlog, Stream, WatchCreateError};
 
 /// Maximum number of previous values to prefetch per batch. The rest are read one at a time.
 const PREFETCHED_MAX: usize = 1 << 16;
+/// Maximum number of a stream's parked watchers that become ready at a time. More would only be parked again, because
+/// one round can fill the stream.
+const UNPARKED_MAX: usize = if cfg!(test) { 3 } else { 512 };
 
 /// All watch streams of a server. Clones of this handle share one hub.
 #[derive(Debug, Clone)]
@@ -86,6 +88,8 @@ pub(super) struct Inner {
     pub(super) streams: Slab<StreamState>,
     pub(super) synced: Index<Id>,
     pub(super) ready: ReadyQueue,
+    /// Streams that had capacity for more of their parked watchers than have become ready. Each appears once.
+    unparking: VecDeque<Id>,
     /// The changes since the current catch-up round began. None between rounds.
     new_records: Option<NewRecords>,
     pub(super) recipients: Recipients,
@@ -107,8 +111,11 @@ pub(super) struct StreamState {
     watcher_bytes: usize,
     /// The next id to try when a client does not supply one.
     pub(super) next_watch_id: i64,
-    /// Watchers that wait for capacity in the outbox. These are exactly the ones in state [`State::Parked`].
-    pub(super) parked: FxHashMap<Id, Cursor>,
+    /// Watchers that wait for capacity in the outbox, by ticket. These are exactly the ones in state
+    /// [`State::Parked`]. If there are any, the outbox will report freed capacity, or the stream `is_unparking`.
+    pub(super) parked: BTreeMap<(u64, Id), Cursor>,
+    /// Whether the stream is in [`Inner::unparking`].
+    is_unparking: bool,
     /// The unsynced watcher that delays the response to a progress request.
     progress_waits_for: Option<Id>,
     /// Watchers whose cancellation is deferred until [`Stream::report_compacted`]. `None` if the stream cancels
@@ -129,6 +136,7 @@ impl Hub {
             streams: Slab::new(),
             synced: Index::new(),
             ready: ReadyQueue::default(),
+            unparking: VecDeque::new(),
             new_records: None,
             recipients: Recipients::default(),
             revision_waiters: BTreeMap::new(),
@@ -187,7 +195,8 @@ impl Hub {
             watchers: BTreeMap::new(),
             watcher_bytes: 0,
             next_watch_id: 0,
-            parked: FxHashMap::default(),
+            parked: BTreeMap::new(),
+            is_unparking: false,
             progress_waits_for: None,
             unreported: None,
         });
@@ -337,7 +346,7 @@ impl Hub {
 
     /// Wakes the catch-up thread if it has something to do.
     pub(super) fn signal_if_ready(&self, inner: &Inner) {
-        if !inner.ready.is_empty() || self.needs_spill() {
+        if inner.has_ready_watchers() || self.needs_spill() {
             self.shared.signal.lock().has_work = true;
             self.shared.signaled.notify_one();
         }
@@ -410,6 +419,7 @@ impl Inner {
             watcher.state
         );
         watcher.state = State::Synced;
+        watcher.needs_scan = false;
         watcher.index_position = self.synced.insert(&watcher.span, id);
     }
 
@@ -429,7 +439,7 @@ impl Inner {
         let watcher = self.watchers.get_mut(id).expect("a watcher to be parked exists");
         watcher.state = State::Parked(cursor);
         if let Some(stream) = self.streams.get_mut(watcher.stream) {
-            stream.parked.insert(id, cursor);
+            stream.parked.insert((cursor.ticket, id), cursor);
         }
     }
 
@@ -443,15 +453,36 @@ impl Inner {
         self.ready.insert(id, cursor);
     }
 
-    /// Called when a stream has capacity again. Its parked watchers can be served.
-    pub(super) fn unpark(&mut self, stream: Id) {
-        let Some(stream) = self.streams.get_mut(stream) else { return };
-        for (id, cursor) in std::mem::take(&mut stream.parked) {
+    /// Called when a stream has capacity again. The watchers that have waited longest become ready, and
+    /// [`Self::continue_unparking`] takes care of the rest.
+    pub(super) fn unpark(&mut self, stream_id: Id) {
+        let Some(stream) = self.streams.get_mut(stream_id) else { return };
+        for ((_, id), cursor) in std::iter::from_fn(|| stream.parked.pop_first()).take(UNPARKED_MAX)
+        {
             let watcher = self.watchers.get_mut(id).expect("a parked watcher exists");
             debug_assert_eq!(watcher.state, State::Parked(cursor), "a parked cursor does not move");
             watcher.state = State::Ready(cursor);
             self.ready.insert(id, cursor);
         }
+        if !stream.parked.is_empty() && !std::mem::replace(&mut stream.is_unparking, true) {
+            self.unparking.push_back(stream_id);
+        }
+    }
+
+    /// Unparks more watchers of the next stream that still has capacity. Called before each round.
+    fn continue_unparking(&mut self) {
+        while let Some(id) = self.unparking.pop_front() {
+            let Some(stream) = self.streams.get_mut(id) else { continue };
+            stream.is_unparking = false;
+            if !stream.parked.is_empty() && !stream.outbox.register_if_full() {
+                return self.unpark(id);
+            }
+        }
+    }
+
+    /// Whether a round may find a watcher to serve.
+    fn has_ready_watchers(&self) -> bool {
+        !self.ready.is_empty() || !self.unparking.is_empty()
     }
 
     /// Cancels a watcher because its next revision is compacted. Its id stays in use.
@@ -539,9 +570,9 @@ impl Inner {
         match watcher.state {
             State::Synced => self.leave_synced(id),
             State::Ready(cursor) => self.ready.remove(id, cursor),
-            State::Parked(_) => {
+            State::Parked(cursor) => {
                 if let Some(stream) = self.streams.get_mut(watcher.stream) {
-                    stream.parked.remove(&id);
+                    stream.parked.remove(&(cursor.ticket, id));
                 }
             }
             State::Reading(_) | State::Compacted => {}

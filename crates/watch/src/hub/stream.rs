@@ -447,6 +447,7 @@ impl Inner {
             index_position: 0,
             recipient_position: 0,
             skips_progress: false,
+            needs_scan: false,
             reported: 0,
         });
         stream.watchers.insert(watch_id, id);

@@ -1,8 +1,8 @@
 //! A fake store that keeps every change, but exposes only those that survive compaction.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use etched_mvcc::{Record, RecordsError, Revision};
@@ -12,7 +12,7 @@ use rustc_hash::FxHashSet;
 
 use etched_proto::mvccpb::KeyValue;
 
-use crate::EventStore;
+use crate::{EventStore, KeyIndex};
 
 #[derive(Debug, Clone)]
 pub(super) enum Op {
@@ -34,8 +34,10 @@ pub(super) struct Change {
 
 pub(super) struct FakeStore {
     log: Mutex<Log>,
-    /// The records that scans have visited.
+    /// The records that have been read.
     pub(super) scanned: AtomicUsize,
+    /// Whether the hub may use the [`KeyIndex`].
+    pub(super) has_key_index: AtomicBool,
 }
 
 struct Log {
@@ -49,6 +51,7 @@ impl FakeStore {
         Self {
             log: Mutex::new(Log { changes: Vec::new(), current: 1, compacted: 0 }),
             scanned: AtomicUsize::new(0),
+            has_key_index: AtomicBool::new(false),
         }
     }
 
@@ -127,7 +130,45 @@ impl Log {
     }
 }
 
+impl KeyIndex for FakeStore {
+    fn find(
+        &self,
+        key: &[u8],
+        range_end: &[u8],
+        revisions: Range<i64>,
+        steps: &mut usize,
+    ) -> Option<Vec<etched_mvcc::Change>> {
+        let is_covered = |other: &[u8]| match range_end {
+            b"" => other == key,
+            b"\0" => other >= key,
+            _ => (key..range_end).contains(&other),
+        };
+        let mut found = Vec::new();
+        for change in self.log.lock().changes.iter().rev().filter(|change| !change.pruned) {
+            if revisions.contains(&change.revision.main) && is_covered(change.key.as_bytes()) {
+                *steps = steps.checked_sub(1)?;
+                found.push((change.revision, change.record().bytes.len()));
+            }
+        }
+        Some(found)
+    }
+
+    fn read(&self, revisions: &[Revision]) -> Result<Vec<(Revision, Record)>, RecordsError> {
+        self.scanned.fetch_add(revisions.len(), Ordering::Relaxed);
+        let log = self.log.lock();
+        let changes = revisions.iter().map(|revision| {
+            &log.changes[log.changes.partition_point(|change| change.revision < *revision)]
+        });
+        let present = changes.filter(|change| !change.pruned);
+        Ok(present.map(|change| (change.revision, change.record())).collect())
+    }
+}
+
 impl EventStore for FakeStore {
+    fn key_index(&self) -> Option<&dyn KeyIndex> {
+        self.has_key_index.load(Ordering::Relaxed).then_some(self as &dyn KeyIndex)
+    }
+
     fn compact_revision(&self) -> i64 {
         self.log.lock().compacted
     }

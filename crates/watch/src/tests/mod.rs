@@ -4,6 +4,7 @@ mod budget;
 mod etcd_behaviour;
 mod fake_store;
 mod lagging;
+mod many;
 mod model;
 mod permissions;
 mod progress;

@@ -64,6 +64,7 @@ impl Totals {
 fn run(seed: u64) -> Totals {
     let (hub, mut catch_up) = Hub::new(1, 0);
     let apply = Apply { past: Arc::new(FakeStore::new()), hub };
+    apply.past.has_key_index.store(seed % 2 == 1, std::sync::atomic::Ordering::Relaxed);
     let world = Mutex::new(World::new(apply.clone(), seed));
     let history = Interleaved { apply, world: &world };
     for _ in 0..120 {
@@ -86,7 +87,7 @@ fn run(seed: u64) -> Totals {
     panic!("seed {seed}: the hub never becomes idle");
 }
 
-/// An event store that runs other random steps before and after each scan.
+/// An event store that runs other random steps before and after each read.
 struct Interleaved<'a> {
     apply: Apply,
     world: &'a Mutex<World>,
@@ -101,7 +102,31 @@ impl Interleaved<'_> {
     }
 }
 
+impl crate::KeyIndex for Interleaved<'_> {
+    fn find(
+        &self,
+        key: &[u8],
+        range_end: &[u8],
+        revisions: std::ops::Range<i64>,
+        steps: &mut usize,
+    ) -> Option<Vec<etched_mvcc::Change>> {
+        self.run_random_steps();
+        self.apply.past.find(key, range_end, revisions, steps)
+    }
+
+    fn read(&self, revisions: &[Revision]) -> Result<Vec<(Revision, Record)>, RecordsError> {
+        self.run_random_steps();
+        let records = self.apply.past.read(revisions);
+        self.run_random_steps();
+        records
+    }
+}
+
 impl EventStore for Interleaved<'_> {
+    fn key_index(&self) -> Option<&dyn crate::KeyIndex> {
+        self.apply.past.key_index().and(Some(self as &dyn crate::KeyIndex))
+    }
+
     fn compact_revision(&self) -> i64 {
         self.apply.past.compact_revision()
     }
