@@ -35,13 +35,14 @@ use etched_metrics::Operation;
 use etched_proto::etcdserverpb::AlarmType;
 use etched_proto::raftpb::ConfState;
 use etched_storage::Applied;
+use rustc_hash::FxHashSet;
 
 use crate::apply::hasher::Hasher;
 use crate::cluster::report;
 use crate::raft::waiters::{ResponseBatch, Waiters};
 use crate::state::clock;
 use crate::state::member::MemberState;
-use crate::watch::permissions::end_forbidden_watches;
+use crate::watch::permissions::{end_forbidden_watches, holders_of_deleted_role};
 use compactions::PendingCompactions;
 
 /// Maximum size of the entries in one batch for the flusher. At startup, the whole WAL may have to be applied.
@@ -306,6 +307,7 @@ impl Apply {
             self.observe_start(publication.member_id, id, started);
         }
         let revision_before = self.applier.revision();
+        let former_holders = holders_of_deleted_role(self.member.auth.users(), &request);
         let ApplyResult { response, notice } =
             self.applier.apply(entry.index, &caller, request, now, waiter.is_some())?;
         let took = clock::since(started);
@@ -323,7 +325,7 @@ impl Apply {
             {
                 audit.on_applied(self.member.member_id, id, &notice, self.applier.revision());
             }
-            self.handle_notice(&notice, now);
+            self.handle_notice(&notice, now, &former_holders);
         }
         if let Err(error) = response {
             self.member.older_members.check_disputed_refusal(entry, &caller, error);
@@ -450,7 +452,7 @@ impl Apply {
 
     /// Handles an infrequent change, such as an alarm or a new cluster version: updates the metrics, logs the change,
     /// and updates local state that is not replicated.
-    fn handle_notice(&self, notice: &Notice, now: Duration) {
+    fn handle_notice(&self, notice: &Notice, now: Duration, former_holders: &FxHashSet<String>) {
         let metrics = &self.member.metrics;
         match notice {
             Notice::AlarmRaised { member_id, kind } => {
@@ -480,7 +482,7 @@ impl Apply {
                 self.member.auth.after_apply(request, *changed, now);
                 if *changed {
                     let MemberState { auth, hub, wakes, .. } = &*self.member;
-                    end_forbidden_watches(auth, hub, wakes, request);
+                    end_forbidden_watches(auth, hub, wakes, request, former_holders);
                 }
             }
         }

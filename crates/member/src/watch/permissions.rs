@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etched_apply::error::Error;
-use etched_apply::raft_request::AuthRequest;
+use etched_apply::raft_request::{AuthRequest, Request};
+use etched_apply::response::AuthResponse;
 use etched_apply::users::Users;
 use etched_auth_store::{Action, Caller, LeaseKeys};
 use etched_authentication::{Auth, Credentials};
-use etched_proto::etcdserverpb::WatchCreateRequest;
+use etched_proto::etcdserverpb::{AuthUserGetRequest, AuthUserListRequest, WatchCreateRequest};
 use etched_watch::{Access, Hub, PermissionCheck, Stream, WatchCreateError};
+use rustc_hash::FxHashSet;
 
 use crate::auth::callers::Authorizer;
 use crate::watch::wakes::StreamWakers;
@@ -54,8 +56,28 @@ impl Authorizer {
     }
 }
 
-/// Rechecks the permissions of all watches. Called after `change` to users or roles is applied, and before any
-/// later entry.
+/// If `request` deletes a role, returns the users who have that role. Called before the request is applied.
+pub(crate) fn holders_of_deleted_role(users: &Users, request: &Request) -> FxHashSet<String> {
+    if let Request::Auth(request) = request
+        && let AuthRequest::AuthRoleDelete(deleted) = &**request
+    {
+        let all = names(users, &AuthRequest::AuthUserList(AuthUserListRequest::default()));
+        return all.into_iter().filter(|user| has_role(users, user, &deleted.role)).collect();
+    }
+    FxHashSet::default()
+}
+
+fn has_role(users: &Users, user: &str, role: &str) -> bool {
+    let request = AuthRequest::AuthUserGet(AuthUserGetRequest { name: user.to_owned() });
+    names(users, &request).iter().any(|name| name == role)
+}
+
+fn names(users: &Users, request: &AuthRequest) -> Vec<String> {
+    if let Ok(AuthResponse::Names(names)) = users.read(request) { names } else { Vec::new() }
+}
+
+/// Rechecks the watches of the users who may have lost a permission. Called after `change` to users or roles is
+/// applied, and before any later entry. `former_holders` comes from [`holders_of_deleted_role`].
 ///
 /// Editing a role requires a revocation followed by a grant. A watch therefore stays open until it would deliver an
 /// event that its user may not read.
@@ -64,24 +86,30 @@ pub(crate) fn end_forbidden_watches(
     hub: &Hub,
     stream_wakers: &StreamWakers,
     change: &AuthRequest,
+    former_holders: &FxHashSet<String>,
 ) {
-    let may_forbid = matches!(
-        change,
-        AuthRequest::AuthEnable(_)
-                | AuthRequest::AuthUserDelete(_)
-                | AuthRequest::AuthUserRevokeRole(_)
-                | AuthRequest::AuthRoleDelete(_)
-                | AuthRequest::AuthRoleRevokePermission(_)
-                // A grant replaces an older permission for the same keys.
-                | AuthRequest::AuthRoleGrantPermission(_)
-    );
-    if !may_forbid || !auth.is_enabled() {
+    if !auth.is_enabled() {
         return;
     }
-    let wakes = hub.recheck_permissions(|user, key, range_end| {
+    let users = auth.users();
+    let is_affected: Box<dyn FnMut(&str) -> bool> = match change {
+        AuthRequest::AuthEnable(_) => Box::new(|_| true),
+        AuthRequest::AuthUserDelete(request) => Box::new(|user| user == request.name),
+        AuthRequest::AuthUserRevokeRole(request) => Box::new(|user| user == request.name),
+        AuthRequest::AuthRoleDelete(_) => Box::new(|user| former_holders.contains(user)),
+        AuthRequest::AuthRoleRevokePermission(request) => {
+            Box::new(|user| has_role(users, user, &request.role))
+        }
+        // A grant replaces an older permission for the same keys.
+        AuthRequest::AuthRoleGrantPermission(request) => {
+            Box::new(|user| has_role(users, user, &request.name))
+        }
+        _ => return,
+    };
+    let wakes = hub.recheck_permissions_of(is_affected, |user, key, range_end| {
         let is_deleted =
             matches!(change, AuthRequest::AuthUserDelete(deleted) if deleted.name == user);
-        access(auth.users(), user, is_deleted, key, range_end)
+        access(users, user, is_deleted, key, range_end)
     });
     stream_wakers.wake(wakes);
 }

@@ -271,15 +271,27 @@ impl Hub {
     /// Calls `access` with the user, key and range end of each watcher. Call this after a permission is revoked.
     pub fn recheck_permissions(
         &self,
+        access: impl FnMut(&str, Bytes, Bytes) -> Access,
+    ) -> WakeList {
+        self.recheck_permissions_of(|_| true, access)
+    }
+
+    /// Like [`Self::recheck_permissions`], but only for the streams whose user `is_affected`.
+    pub fn recheck_permissions_of(
+        &self,
+        mut is_affected: impl FnMut(&str) -> bool,
         mut access: impl FnMut(&str, Bytes, Bytes) -> Access,
     ) -> WakeList {
         let mut wakes = WakeList::default();
         let mut locked = self.lock();
         let inner = &mut *locked;
-        let active = inner.watchers.iter().filter(|(_, watcher)| watcher.state != State::Compacted);
-        for id in active.map(|(id, _)| id).collect::<Vec<_>>() {
-            let watcher =
-                inner.watchers.get_mut(id).expect("the id was just read from the watcher table");
+        let streams = inner.streams.iter().filter(|(_, stream)| is_affected(&stream.user));
+        let ids = streams.flat_map(|(_, stream)| stream.watchers.values().copied());
+        for id in ids.collect::<Vec<_>>() {
+            let watcher = inner.watchers.get_mut(id).expect("a stream's watcher exists");
+            if watcher.state == State::Compacted {
+                continue;
+            }
             let stream = inner.streams.get_mut(watcher.stream).expect("a watcher has a stream");
             let (key, range_end) = watcher.span.as_requested();
             match access(&stream.user, key, range_end) {

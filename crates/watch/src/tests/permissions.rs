@@ -45,3 +45,19 @@ fn unsynced_watcher_is_canceled_only_for_forbidden_event() {
         assert_eq!(take_responses(&stream), [(expected.0, expected.1.to_owned())]);
     }
 }
+
+#[test]
+fn only_watchers_of_affected_users_are_rechecked() {
+    let server = Server::new();
+    let streams = ["alice", "bob"].map(|user| {
+        let stream = server.open();
+        stream.create_for(user, 0, &watch_key("k"), || Ok::<_, ()>(())).unwrap().unwrap();
+        drain(&stream);
+        stream
+    });
+    let deny = |_: &str, _, _| Access::Canceled("denied".to_owned());
+    server.hub.recheck_permissions_of(|user| user == "bob", deny).wake_all();
+    server.put("k", "v");
+    assert_eq!(take_responses(&streams[0]), [(1, String::new())]);
+    assert_eq!(take_responses(&streams[1]), [(0, "denied".to_owned())]);
+}
