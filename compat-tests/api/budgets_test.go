@@ -1,6 +1,7 @@
 package api
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -84,4 +85,39 @@ func TestWatchersBeyondTheBudgetAreRefusedUntilOthersAreCanceled(t *testing.T) {
 		ask(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: id}}})
 	}
 	require.False(t, ask(create).Canceled)
+}
+
+func TestQuotaCountsCompressibleKeysButNotCompressibleValues(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	server := Start(t, Etched, "--quota-backend-bytes=4000000")
+	kv := pb.NewKVClient(server.Dial(t))
+	long := strings.Repeat("0", 500_000)
+	put := func(key, value string) error {
+		_, err := kv.Put(t.Context(), &pb.PutRequest{Key: []byte(key), Value: []byte(value)})
+		return err
+	}
+	// A record counts in full until it is stored, and a defragmentation stores it.
+	store := func() {
+		_, err := pb.NewMaintenanceClient(server.Dial(t)).Defragment(t.Context(), &pb.DefragmentRequest{})
+		require.NoError(t, err)
+	}
+	fill := func(write func(n int) error) int {
+		for n := range 24 {
+			if err := write(n); err != nil {
+				require.ErrorContains(t, err, "database space exceeded")
+				return n
+			}
+			if n%4 == 3 {
+				store()
+			}
+		}
+		return 24
+	}
+	require.Equal(t, 24, fill(func(n int) error { return put(fmt.Sprint("v", n), long) }))
+	require.InDelta(t, 15, fill(func(n int) error { return put(fmt.Sprint("k", n%8, long), "") }), 1)
+
+	deleted, err := kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l")})
+	require.NoError(t, err)
+	require.EqualValues(t, 8, deleted.Deleted)
 }

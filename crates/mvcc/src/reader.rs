@@ -275,6 +275,12 @@ impl Reader {
         self.core.shared.read().tree.live_keys()
     }
 
+    /// The uncompressed size of the keys of all records that no compaction has removed. The index holds each key once,
+    /// but building the index at startup needs the key of each record.
+    pub fn key_bytes(&self) -> usize {
+        self.core.shared.read().tree.key_bytes()
+    }
+
     /// Number of live keys in a range. `range_end` has the same meaning as in a request.
     pub fn count(&self, key: &[u8], range_end: &[u8]) -> usize {
         let shared = self.core.shared.read();

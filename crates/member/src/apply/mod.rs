@@ -247,6 +247,7 @@ impl Apply {
             member.leases.revoked.notify_waiters();
         }
         member.store.file_sizes.add(&batch.commit);
+        member.store.file_sizes.set_key_bytes(member.reader.key_bytes());
         self.quota_exceeded = member.space.exceeds_quota(0);
         let bytes = std::mem::take(&mut self.batch_bytes);
         if bytes > 0 {

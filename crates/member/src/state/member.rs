@@ -117,6 +117,7 @@ impl MemberState {
             audit,
             tracer,
         } = components;
+        store.file_sizes.set_key_bytes(reader.key_bytes());
         let timings = Arc::<spans::Timings>::default();
         let reads = Arc::new(Reads {
             config: Arc::clone(&config),

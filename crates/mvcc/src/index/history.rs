@@ -48,10 +48,13 @@ impl OlderChanges {
             || self.sealed_chunks(slot).is_some()
     }
 
-    /// Iterates over the slots that have older changes. A slot may appear more than once.
-    pub(super) fn slots(&self) -> impl Iterator<Item = usize> {
-        let sealed = self.sealed.iter().map(|(slot, _)| usize::from(*slot));
-        self.recent.iter().map(Recent::slot).chain(sealed)
+    /// Iterates over the slots that have older changes, each with a number of changes. A slot may appear more than
+    /// once, and its numbers then add up.
+    pub(super) fn counts(&self) -> impl Iterator<Item = (usize, usize)> {
+        let count = |chunks: &[Arc<[Entry]>]| chunks.iter().map(|chunk| chunk.len()).sum();
+        let sealed =
+            self.sealed.iter().map(move |(slot, chunks)| (usize::from(*slot), count(chunks)));
+        self.recent.iter().map(|recent| (recent.slot(), 1)).chain(sealed)
     }
 
     /// Adds a change that is newer than all others of the slot.

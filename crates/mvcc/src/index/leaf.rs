@@ -23,6 +23,8 @@ pub(super) struct SubtreeStats {
     pub(super) live: usize,
     /// Keys that have something to prune after a compaction: older changes or a tombstone.
     pub(super) dirty: usize,
+    /// The length of each key, multiplied by the number of its changes.
+    pub(super) key_bytes: usize,
     /// No key was created or deleted after this revision. Pruning does not lower it.
     pub(super) liveness_changed_at: i64,
 }
@@ -31,6 +33,7 @@ impl SubtreeStats {
     pub(super) fn add(&mut self, other: Self) {
         self.live += other.live;
         self.dirty += other.dirty;
+        self.key_bytes += other.key_bytes;
         self.liveness_changed_at = self.liveness_changed_at.max(other.liveness_changed_at);
     }
 
@@ -38,6 +41,7 @@ impl SubtreeStats {
     pub(super) fn subtract(&mut self, other: Self) {
         self.live -= other.live;
         self.dirty -= other.dirty;
+        self.key_bytes -= other.key_bytes;
     }
 }
 
@@ -70,6 +74,7 @@ impl Leaf {
         self.older.push_run(self.latest.len() - 1, older);
         self.sums.live += usize::from(latest.is_live());
         self.sums.dirty += usize::from(!older.is_empty() || !latest.is_live());
+        self.sums.key_bytes += key.len() * changes.len();
         let changed_at = changes.iter().map(|entry| entry.liveness_changed_at()).max().unwrap_or(0);
         self.sums.liveness_changed_at = self.sums.liveness_changed_at.max(changed_at);
     }
@@ -81,6 +86,7 @@ impl Leaf {
         revision: Revision,
         put: Option<u32>,
     ) -> Option<Entry> {
+        self.sums.key_bytes += key.len();
         match self.keys.search(key) {
             Ok(slot) => Some(self.supersede(slot, revision, put)),
             Err(slot) => {
@@ -213,10 +219,15 @@ impl Leaf {
     fn recount(&self, liveness_changed_at: i64) -> SubtreeStats {
         let live = self.latest.iter().filter(|entry| entry.is_live()).count();
         let mut dirty: Vec<bool> = self.latest.iter().map(|entry| !entry.is_live()).collect();
-        self.older.slots().for_each(|slot| dirty[slot] = true);
+        let mut key_bytes = self.keys.byte_len();
+        for (slot, changes) in self.older.counts() {
+            dirty[slot] = true;
+            key_bytes += self.key(slot).len() * changes;
+        }
         SubtreeStats {
             live,
             dirty: dirty.into_iter().filter(|dirty| *dirty).count(),
+            key_bytes,
             liveness_changed_at,
         }
     }

@@ -9,9 +9,9 @@
 //! Invariants:
 //! - A key's changes are in ascending order. The latest is in the leaf itself, and older ones are in the leaf's
 //!   history.
-//! - A child's `sums` summarize its subtree: the number of live keys, the number of keys with something to prune, and
-//!   the latest revision that created or deleted a key. Counting keys at an old revision descends only into subtrees in
-//!   which a key has been created or deleted since.
+//! - A child's `sums` summarize its subtree: the number of live keys, the number of keys with something to prune, the
+//!   size of the keys, and the latest revision that created or deleted a key. Counting keys at an old revision descends
+//!   only into subtrees in which a key has been created or deleted since.
 //! - An inner node caches its counts at old revisions (see `counts`) until a key moves into or out of it. A repeated
 //!   count at such a revision visits only the two ends of the range.
 //! - Only the root can be empty. Small adjacent nodes are merged during pruning.
@@ -90,6 +90,11 @@ impl Tree {
     /// Number of keys that exist now.
     pub(crate) fn live_keys(&self) -> usize {
         self.root.sums.live
+    }
+
+    /// See [`Reader::key_bytes`](crate::Reader::key_bytes).
+    pub(crate) fn key_bytes(&self) -> usize {
+        self.root.sums.key_bytes
     }
 
     /// Returns the change of `key` that is visible at main revision `main`, or `None` if the key did not exist then.

@@ -76,3 +76,16 @@ fn changes_that_are_compacted_after_the_search_are_skipped() {
     assert!(remaining.len() < revisions.len());
     assert_eq!(remaining, scanned(&reader, KeyRange::ALL, 1..1000));
 }
+
+#[test]
+fn key_bytes_follow_writes_compactions_and_restarts() {
+    let mut rig = with_history();
+    for revision in [2, 50, 51, 150] {
+        rig.compact(revision);
+        rig.put("10", "value");
+        let records = scanned(&rig.store.reader(), KeyRange::ALL, 1..1000).len();
+        assert_eq!(rig.store.reader().key_bytes(), 2 * records);
+        rig.reopen();
+        assert_eq!(rig.store.reader().key_bytes(), 2 * records);
+    }
+}

@@ -1,7 +1,8 @@
 //! Caches the sizes of the store for threads that must not block on the disk.
 //!
 //! The quota counts row bytes, as if pages were densely filled, so all members get the same result regardless of their
-//! file layout. The pages can take twice as much space as their rows.
+//! file layout. The pages can take twice as much space as their rows. Rows are compressed and the key index is not, so
+//! the size of the keys sets a lower bound.
 //!
 //! Invariant: each record is counted once, either as pending or as stored. Each measurement states which records it
 //! includes.
@@ -12,6 +13,10 @@ use std::sync::atomic::Ordering::{Acquire, Release};
 use etched_storage::{Commit, Sizes};
 use parking_lot::Mutex;
 
+/// The quota counts at least the uncompressed size of the keys divided by this value. Only long and repetitive keys
+/// compress by more, so the rows decide for all other stores.
+const KEY_BYTES_DIVISOR: u64 = 2;
+
 /// The sizes of the database file, and of the records that are not yet written to it.
 #[derive(Debug, Default)]
 pub(crate) struct FileSizes {
@@ -21,6 +26,8 @@ pub(crate) struct FileSizes {
     /// The measured row bytes minus the received bytes, with wrapping arithmetic. Every write request reads this value
     /// without taking the lock.
     quota_offset: AtomicU64,
+    /// See [`etched_mvcc::Reader::key_bytes`].
+    key_bytes: AtomicU64,
 }
 
 impl FileSizes {
@@ -33,6 +40,11 @@ impl FileSizes {
     /// Called before the flusher gets these changes.
     pub(crate) fn add(&self, changes: &Commit) {
         self.applied.fetch_add(changes.record_bytes(), Release);
+    }
+
+    /// Called after each batch of entries, and after each step of a compaction.
+    pub(crate) fn set_key_bytes(&self, bytes: usize) {
+        self.key_bytes.store(bytes as u64, Release);
     }
 
     /// Stores a new measurement. Called after each commit, page count or defragmentation.
@@ -48,7 +60,8 @@ impl FileSizes {
 
     /// Bytes that count for the quota.
     pub(crate) fn for_quota(&self) -> u64 {
-        self.quota_offset.load(Acquire).wrapping_add(self.applied.load(Acquire))
+        let rows = self.quota_offset.load(Acquire).wrapping_add(self.applied.load(Acquire));
+        rows.max(self.key_bytes.load(Acquire) / KEY_BYTES_DIVISOR)
     }
 
     /// Bytes of the pages in use, and of the records that are not in the file yet.
