@@ -25,9 +25,11 @@ pub struct KeptState {
 }
 
 impl KeptState {
-    /// Takes the state of the latest run, whose threads have ended.
+    /// Takes the state of the latest run, whose threads have ended. Frees that run's key index, because the frontend
+    /// keeps the run until the next one has built its own.
     pub fn take(frontend: Arc<Frontend>) -> Self {
         let member = &frontend.latest().member;
+        member.reader.release_index();
         let tokens = member.auth.copy_tokens();
         let is_published = member.lifecycle.is_published();
         Self {

@@ -16,7 +16,7 @@ pub(crate) fn find(
     revisions: Range<i64>,
     steps: &mut usize,
 ) -> Option<Vec<Change>> {
-    let tree = core.shared.read().tree.clone();
+    let tree = core.indexed().ok()?.tree.clone();
     let mut take_step = || {
         *steps = steps.checked_sub(1)?;
         Some(())

@@ -60,6 +60,9 @@ pub enum Error {
     /// prevents the request from being proposed, and apply rejects the whole transaction.
     #[error("etcdserver: txn deletes a key whose value or lease it then keeps")]
     KeptKeyDeleted,
+    /// The store no longer has an index, see [`Reader::release_index`](crate::Reader::release_index).
+    #[error("etcdserver: server stopped")]
+    Released,
     /// Records cannot be read from the database file. If a write fails with this error, the process must stop, because
     /// a committed entry cannot be applied.
     #[error(transparent)]

@@ -58,7 +58,7 @@ impl HashJob {
         if !self.previous_complete {
             return Ok(None);
         }
-        let tree = self.core.shared.read().tree.clone();
+        let tree = self.core.indexed()?.tree.clone();
         let retained =
             RetainedRevisions::new(&tree, self.revision, self.compact_revision, Keep::Tombstone);
         drop(tree);
@@ -133,7 +133,7 @@ impl Core {
         should_continue: &dyn Fn() -> bool,
     ) -> Result<Option<(KvHash, i64)>, Error> {
         let (tree, current, compact_revision, _pin) = {
-            let shared = self.shared.read();
+            let shared = self.indexed()?;
             let current = shared.current;
             let compact_revision = shared.compact_revision;
             if let Some(hash) = self.hashes.lock().get(revision) {
@@ -160,7 +160,7 @@ impl Core {
         should_continue: &dyn Fn() -> bool,
     ) -> Result<Option<CurrentHash>, Error> {
         let (tree, current, compact_revision, _pin) = {
-            let shared = self.shared.read();
+            let shared = self.indexed()?;
             (
                 shared.tree.clone(),
                 shared.current,

@@ -66,6 +66,7 @@ pub struct LargeRange {
     pin: Option<RevisionPin>,
     /// The live store. Set only while `core` is a frozen copy.
     live: Option<Arc<Core>>,
+    _keeps_index: Arc<()>,
 }
 
 /// Part of a [`LargeRange`].
@@ -97,6 +98,7 @@ impl LargeRange {
         pin: RevisionPin,
     ) -> Result<Self, Error> {
         let mut range = Self {
+            _keeps_index: Arc::clone(&core.partial_reads),
             core,
             request,
             revision,
@@ -198,7 +200,7 @@ impl LargeRange {
     }
 
     fn pinned_tree(&self) -> Result<(Tree, RevisionPin), Error> {
-        let shared = self.core.shared.read();
+        let shared = self.core.indexed()?;
         let compact_revision = if self.pin.is_some() { -1 } else { shared.compact_revision };
         resolve(self.revision, shared.current, compact_revision)?;
         Ok((shared.tree.clone(), self.core.pins.pin(self.revision)))

@@ -47,6 +47,15 @@ impl Reader {
         Self { core }
     }
 
+    /// Frees the index of a store that is being replaced, unless a [`LargeRange`] or a [`RangeStream`] still needs it.
+    /// The writer and the watch hub must no longer use the store.
+    ///
+    /// Reads that are running finish. Later reads fail with [`Error::Released`], and the methods that count or list
+    /// keys find none.
+    pub fn release_index(&self) {
+        self.core.release_index();
+    }
+
     /// Begins to encode the changes up to `through`, all of which must be in storage.
     pub fn encode_index(&self, through: Revision) -> IndexEncoder {
         IndexEncoder::new(Arc::clone(&self.core), through)
@@ -84,7 +93,7 @@ impl Reader {
         request: &RangeRequest,
         bytes_max: usize,
     ) -> Result<Option<(RawRangeResponse, i64)>, Error> {
-        let shared = self.core.shared.read();
+        let shared = self.core.indexed()?;
         let revision = shared.resolve(request.revision)?;
         let current = shared.current;
         range::check_target(request)?;
@@ -106,7 +115,7 @@ impl Reader {
 
     /// Returns the index, the resolved revision of the request, the current revision, and a pin that prevents pruning.
     fn pin_revision(&self, request: &RangeRequest) -> Result<(Tree, i64, i64, RevisionPin), Error> {
-        let shared = self.core.shared.read();
+        let shared = self.core.indexed()?;
         let revision = shared.resolve(request.revision)?;
         let current = shared.current;
         range::check_target(request)?;
@@ -177,7 +186,7 @@ impl Reader {
     /// The errors of [`Reader::range`], plus [`Error::EmptyOperation`] if the transaction contains an operation other
     /// than a range.
     pub fn txn_read_only(&self, request: &TxnRequest) -> Result<(RawTxnResponse, i64), Error> {
-        let snapshot = self.core.snapshot();
+        let snapshot = self.core.snapshot()?;
         Ok((txn::read_only(&self.core, &snapshot, request)?, snapshot.current))
     }
 
@@ -191,7 +200,7 @@ impl Reader {
         request: &TxnRequest,
         bytes_max: usize,
     ) -> Result<Option<(RawTxnResponse, i64)>, Error> {
-        let snapshot = self.core.snapshot();
+        let snapshot = self.core.snapshot()?;
         if !txn::is_small(&snapshot, request, bytes_max) {
             return Ok(None);
         }
@@ -208,7 +217,7 @@ impl Reader {
         request: &TxnRequest,
         bytes_max: usize,
     ) -> Result<usize, Error> {
-        let snapshot = self.core.snapshot();
+        let snapshot = self.core.snapshot()?;
         crate::response_size::txn_response_bytes(&self.core, &snapshot, request, bytes_max)
     }
 
@@ -400,7 +409,7 @@ impl Reader {
     /// # Errors
     /// [`Error::Compacted`], [`Error::FutureRevision`], [`Error::Records`].
     pub fn kv_at(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, Error> {
-        let shared = self.core.shared.read();
+        let shared = self.core.indexed()?;
         if revision < shared.compact_revision {
             return Err(Error::Compacted);
         }

@@ -9,7 +9,7 @@
 //! is read.
 
 use std::ops::ControlFlow;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
@@ -51,6 +51,10 @@ pub(crate) struct Core {
     pub(crate) sections: Mutex<Sections>,
     pub(crate) records: Arc<dyn Records>,
     frozen: Mutex<Vec<Weak<Self>>>,
+    /// Each response that will return to the index for its next part holds a clone.
+    pub(crate) partial_reads: Arc<()>,
+    /// Set under the write lock, when the index is replaced by an empty one.
+    is_released: AtomicBool,
 }
 
 /// The index at one moment. While this exists, writers copy the nodes that they change.
@@ -88,7 +92,35 @@ pub(crate) fn resolve(requested: i64, current: i64, compact_revision: i64) -> Re
 impl Core {
     pub(crate) fn new(shared: Shared, records: Arc<dyn Records>) -> Self {
         let (memory_bytes, pins, hashes, sections, frozen) = Default::default();
-        Self { shared: RwLock::new(shared), memory_bytes, pins, hashes, sections, records, frozen }
+        Self {
+            shared: RwLock::new(shared),
+            memory_bytes,
+            pins,
+            hashes,
+            sections,
+            records,
+            frozen,
+            partial_reads: Arc::default(),
+            is_released: AtomicBool::new(false),
+        }
+    }
+
+    /// See [`Reader::release_index`](crate::Reader::release_index).
+    pub(crate) fn release_index(&self) {
+        let mut shared = self.shared.write();
+        if Arc::strong_count(&self.partial_reads) == 1 {
+            self.is_released.store(true, Ordering::Release);
+            let tree = std::mem::take(&mut shared.tree);
+            // Freeing the nodes takes long, and network threads still read the revision.
+            drop(shared);
+            drop(tree);
+        }
+    }
+
+    /// Locks the state for a read whose result depends on the index.
+    pub(crate) fn indexed(&self) -> Result<RwLockReadGuard<'_, Shared>, Error> {
+        let shared = self.shared.read();
+        if self.is_released.load(Ordering::Acquire) { Err(Error::Released) } else { Ok(shared) }
     }
 
     /// Returns a copy of the store that writes and compactions do not affect. The caller must hold a pin on `revision`.
@@ -111,15 +143,15 @@ impl Core {
         Some(copy)
     }
 
-    pub(crate) fn snapshot(&self) -> Snapshot {
-        let shared = self.shared.read();
+    pub(crate) fn snapshot(&self) -> Result<Snapshot, Error> {
+        let shared = self.indexed()?;
         debug_assert!(shared.compact_revision <= shared.current, "the future is not compacted");
-        Snapshot {
+        Ok(Snapshot {
             tree: shared.tree.clone(),
             current: shared.current,
             compact_revision: shared.compact_revision,
             _pin: self.pins.pin(shared.compact_revision),
-        }
+        })
     }
 
     /// Returns the records at `revisions`, in order. The caller must have obtained the revisions from the index under

@@ -183,7 +183,7 @@ impl Store {
         mode: ResponseMode,
     ) -> Result<RawPutResponse, Error> {
         let previous = if txn::needs_previous_record(request) {
-            let snapshot = self.core.snapshot();
+            let snapshot = self.core.snapshot()?;
             txn::check_put(&snapshot.tree, request, leases)?;
             write::prefetch(&self.core, &snapshot.tree, std::iter::once(request))?
         } else {
@@ -233,7 +233,7 @@ impl Store {
         leases: &mut dyn Leases,
         mode: ResponseMode,
     ) -> Result<RawTxnResponse, Error> {
-        let snapshot = self.core.snapshot();
+        let snapshot = self.core.snapshot()?;
         let branch = Branch::choose(&self.core, &snapshot, request, Threads::Two)?;
         branch.check(&snapshot, leases)?;
         let mut needing_previous = Vec::new();

@@ -65,6 +65,7 @@ pub struct RangeStream {
     header_revision: i64,
     target_bytes: usize,
     done: bool,
+    _keeps_index: Arc<()>,
 }
 
 impl RangeStream {
@@ -74,7 +75,7 @@ impl RangeStream {
         target_bytes: usize,
     ) -> Result<Self, Error> {
         let (revision, current) = {
-            let shared = core.shared.read();
+            let shared = core.indexed()?;
             (shared.resolve(request.revision)?, shared.current)
         };
         let remaining = if request.limit > 0 { request.limit } else { i64::MAX };
@@ -86,7 +87,16 @@ impl RangeStream {
         request.sort_order = SortOrder::None as i32;
         request.sort_target = SortTarget::Key as i32;
         let header_revision = current;
-        Ok(Self { core, request, remaining, sent: 0, header_revision, target_bytes, done: false })
+        Ok(Self {
+            _keeps_index: Arc::clone(&core.partial_reads),
+            core,
+            request,
+            remaining,
+            sent: 0,
+            header_revision,
+            target_bytes,
+            done: false,
+        })
     }
 
     /// Returns the next chunk, with `prefix` bytes before its keys. None after the last one.
@@ -114,7 +124,7 @@ impl RangeStream {
 
     /// Returns the index, if the revision can still be read.
     fn pinned_tree(&self) -> Result<(Tree, RevisionPin), Error> {
-        let shared = self.core.shared.read();
+        let shared = self.core.indexed()?;
         let revision = resolve(self.request.revision, shared.current, shared.compact_revision)?;
         Ok((shared.tree.clone(), self.core.pins.pin(revision)))
     }

@@ -49,6 +49,9 @@ use crate::state::member::MemberState;
 const TEMP_PREFIX: &str = "tmp";
 /// Maximum number of snapshot chunks buffered for the disk.
 const CHANNEL_CAPACITY: usize = 8;
+/// The snapshot's key index is built during the transfer only if the current store has at most this many records.
+/// Otherwise the member would hold two large indexes, so the restart builds the new one.
+const EARLY_INDEX_RECORDS_MAX: u64 = 20_000;
 
 /// The directory of received snapshots.
 fn snapshot_dir(config: &Config) -> PathBuf {
@@ -95,8 +98,10 @@ pub async fn receive(
         let began = Instant::now();
         let snapshots = &member_state.peers.received;
         let directory = snapshot_dir(&member_state.config);
-        let written =
-            builder.build_with_v2_store(snapshots, &directory, &mark, &v2_store, incoming);
+        let is_small = member_state.store.view().counts().records <= EARLY_INDEX_RECORDS_MAX;
+        let indexing = is_small.then(IndexLoader::default);
+        let written = builder
+            .build_with_v2_store(snapshots, &directory, &mark, &v2_store, incoming, indexing);
         let is_saved = written.is_ok();
         if is_saved {
             received::observe_save(began.elapsed());
@@ -159,10 +164,18 @@ impl<D: Disk> StoreBuilder<'_, D> {
         mark: &SnapshotMark,
         incoming: IncomingSnapshot,
     ) -> io::Result<()> {
-        self.build_with_v2_store(snapshots, directory, mark, &[], incoming)
+        self.build_with_v2_store(
+            snapshots,
+            directory,
+            mark,
+            &[],
+            incoming,
+            Some(IndexLoader::default()),
+        )
     }
 
     /// Like [`Self::build`], but also takes the data of the snapshot message, in which etcd 3.5 stores the membership.
+    /// Builds the key index only if `indexing` is given.
     fn build_with_v2_store(
         &self,
         snapshots: &ReceivedSnapshots,
@@ -170,6 +183,7 @@ impl<D: Disk> StoreBuilder<'_, D> {
         mark: &SnapshotMark,
         v2_store: &[u8],
         incoming: IncomingSnapshot,
+        indexing: Option<IndexLoader>,
     ) -> io::Result<()> {
         // Two snapshots can be in progress at once: a leader that resends a snapshot has abandoned the first transfer,
         // but this member may not have noticed yet.
@@ -180,7 +194,7 @@ impl<D: Disk> StoreBuilder<'_, D> {
         // Complete the store before passing the message to raft. Once the WAL contains the snapshot mark, startup fails
         // without this store.
         let built = self
-            .fill(incoming, &database, &store, mark, v2_store)
+            .fill(incoming, &database, &store, mark, v2_store, indexing)
             .map_err(io::Error::other)
             .and_then(|prepared| snapshots.add(self.disk, mark.index, &store, directory, prepared));
         let _ = self.disk.remove(&database);
@@ -206,9 +220,10 @@ impl<D: Disk> StoreBuilder<'_, D> {
         store: &Path,
         mark: &SnapshotMark,
         v2_store: &[u8],
+        indexing: Option<IndexLoader>,
     ) -> Result<Option<PreparedIndex>, BoxError> {
         if incoming.are_rows {
-            return self.create_store(store, mark, None, |import| {
+            return self.create_store(store, mark, None, indexing, |import| {
                 let mut next = || match (self.should_continue)() {
                     true => incoming.next_chunk(),
                     false => Err(stopping()),
@@ -224,7 +239,9 @@ impl<D: Disk> StoreBuilder<'_, D> {
         let cluster = cluster_rows(&database)
             .ok()
             .and_then(|rows| members::from_v2_store(&rows, v2_store, mark.conf_state.as_ref()));
-        self.create_store(store, mark, cluster.as_ref(), |import| import.import_database(&database))
+        self.create_store(store, mark, cluster.as_ref(), indexing, |import| {
+            import.import_database(&database)
+        })
     }
 
     /// Builds a store from the rows that `fill` imports, then checks and fsyncs it. `members` overrides the membership
@@ -234,11 +251,11 @@ impl<D: Disk> StoreBuilder<'_, D> {
         store: &Path,
         mark: &SnapshotMark,
         members: Option<&Cluster>,
+        mut indexing: Option<IndexLoader>,
         fill: impl FnOnce(&mut Import<'_, '_>) -> Result<(), ImportError>,
     ) -> Result<Option<PreparedIndex>, BoxError> {
         let began = Instant::now();
         let commit_started = Cell::new(began);
-        let mut indexing = Some(IndexLoader::default());
         let sums = BlockChecksums::default();
         let options = Options { checksums: Some(sums.clone()), ..import::options() };
         let (storage, _) = (self.open)(store, options).map_err(ImportError::from)?;

@@ -236,3 +236,35 @@ fn large_delete_does_not_block_readers() {
         assert_eq!((leases.1.get(), store.reader().key_count()), (Some(10), 0));
     }
 }
+
+#[test]
+fn released_index_fails_reads_instead_of_finding_nothing() {
+    let reader = with_keys(10).store.reader();
+    reader.release_index();
+    assert_eq!((reader.key_bytes(), reader.current_revision()), (0, 11));
+    let read_all = txn(vec![Request::RequestRange(everything())]);
+    let errors = [
+        reader.range(&everything()).err(),
+        reader.range_bounded(&everything(), 0).err(),
+        reader.range_stream(&everything(), 100).err(),
+        reader.txn_read_only(&read_all).err(),
+        reader.txn_if_small(&read_all, 1000).err(),
+        reader.kv_at(b"001", 11).err(),
+        reader.hash_kv(0).err(),
+        reader.hash_now(&|| true).err(),
+    ];
+    assert_eq!(errors, [const { Some(crate::Error::Released) }; 8]);
+}
+
+#[test]
+fn index_is_not_released_under_an_unfinished_response() {
+    let reader = with_keys(10).store.reader();
+    let mut range = large(&reader, &everything());
+    range.unpin();
+    reader.release_index();
+    assert!(range.window(1000, true).unwrap().is_some());
+    let mut stream = reader.range_stream(&everything(), 1000).unwrap();
+    drop(range);
+    reader.release_index();
+    assert_eq!(stream.next_chunk(0).unwrap().unwrap().keys, 10);
+}

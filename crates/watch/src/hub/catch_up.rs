@@ -3,7 +3,7 @@
 //! ```text
 //! begin (hub locked)   select the first watcher in the queue, and the ready watchers at slightly later revisions
 //!        │
-//! read (no lock)       look up the watchers' keys in the key index, or scan the history once if they have too many keys
+//! read (no lock)       look up the watchers' keys in the key index, or scan the history once if they have many keys
 //!        │             or changes; each watcher accepts whole revisions while its stream has capacity
 //!        │
 //! finish (hub locked)  queue the responses; watchers that reached the end also receive the changes made during the
