@@ -123,9 +123,12 @@ func TestCRLIsReadAsPEMOrDER(t *testing.T) {
 	require.NoError(t, err)
 	for _, step := range []struct{ name, list, want string }{
 		{"DER", string(der(1)), "1"},
-		{"from Windows", "\ufeff" + strings.ReplaceAll(text(2), "\n", "\r\n"), "2"},
+		{"from Windows", strings.ReplaceAll(text(2), "\n", "\r\n"), "2"},
 		{"after other text", "Issuer: test\n" + string(certificate) + text(0), "0"},
-		{"two lists", strings.TrimSpace(text(1)) + text(2), "12"},
+		{"two lists in DER", string(der(0)) + string(der(2)), "02"},
+		{"two lists", text(1) + text(2), "12"},
+		{"no line break between two lists", strings.TrimSpace(text(0)) + text(1), "12"},
+		{"a byte order mark hides the first list", "\ufeff" + text(0) + text(1), "12"},
 		{"the second list is cut short", text(0) + text(1)[:100], "12"},
 		{"the first list is cut short", text(0)[:100] + "\n" + text(1), "12"},
 		{"no list", string(certificate), "12"},

@@ -5,11 +5,13 @@ import (
 	"crypto/elliptic"
 	"crypto/tls"
 	"crypto/x509"
+	"encoding/asn1"
 	"encoding/pem"
 	"fmt"
 	"maps"
 	"math/rand/v2"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -148,38 +150,49 @@ func hasMalformedBlock(text string) bool {
 	return count < strings.Count(text, "-----BEGIN")-strings.Count(text, " -----BEGIN")
 }
 
+// makesEtcdExit is whether the key pair is unusable, or the CA file has a block that is not a certificate.
+func makesEtcdExit(files tlsFiles) bool {
+	for block, rest := pem.Decode([]byte(files[caFlag])); block != nil; block, rest = pem.Decode(rest) {
+		if _, err := x509.ParseCertificate(block.Bytes); err != nil {
+			return true
+		}
+	}
+	_, err := tls.X509KeyPair([]byte(files[certFlag]), []byte(files[keyFlag]))
+	return err != nil
+}
+
 func (p *filePKI) compare(t *testing.T, generated tlsFiles) {
 	files := p.plain()
 	maps.Copy(files, generated)
 	directory := newFolder(t)
 	flags := directory.publish(files)
-	admittedBy := func(kind Kind) []string {
-		s := startOrExit(t, kind, flags)
-		defer s.Kill()
-		return p.admitted(t, s)
-	}
-	byEtcd := admittedBy(Etcd)
+	etcd := startOrExit(t, Etcd, flags)
+	byEtcd := p.admitted(t, etcd)
+	etcd.Kill()
 	s := startOrExit(t, Etched, flags)
 	got := p.admitted(t, s)
 	t.Logf("etcd admits %v, etched %v", byEtcd, got)
 	require.NotContains(t, got, "foreign")
-	if slices.Contains(got, "revoked") {
-		require.NotEmpty(t, s.Lines("ignoring a part of the CRL file"))
-	}
-	if !slices.Contains(byEtcd, "valid") {
-		if os.Getenv("ETCHED_OLD_BIN") != "" {
-			require.Subset(t, append(got, "revoked"), admittedBy("etched_old"), "clients of the earlier release")
+	require.NotContains(t, got, "revoked")
+	if list, isGenerated := generated[crlFlag]; isGenerated {
+		// etcd reads no PEM, and ignores everything after the first list in DER.
+		if !slices.Contains(byEtcd, "valid") {
+			return
 		}
+		var first asn1.RawValue
+		if rest, _ := asn1.Unmarshal([]byte(list), &first); len(rest) > len(" text\n") {
+			require.Subset(t, byEtcd, got)
+			return
+		}
+	}
+	if makesEtcdExit(files) {
+		// etched skips other objects in a CA file, and looks further for the right key.
 		return
 	}
-	if len(s.Lines("trusting a block of the CA file that etcd would skip")) > 0 {
-		// COMPAT.md lists this difference. It must cover only what earlier releases have trusted.
-		byEtcd = []string{"second", "valid"}
-		if os.Getenv("ETCHED_OLD_BIN") != "" {
-			require.Contains(t, admittedBy("etched_old"), "second")
-		}
-	}
 	require.Equal(t, byEtcd, got, "at the start")
+	if len(got) == 0 {
+		return
+	}
 
 	directory.publish(newFilePKI().plain())
 	// The previous files stay in use while a reload takes long.
@@ -195,7 +208,6 @@ func (p *filePKI) compare(t *testing.T, generated tlsFiles) {
 	})
 }
 
-// With ETCHED_OLD_BIN, files that only that release accepts must keep working too.
 func TestGeneratedTLSFilesAdmitTheSameClientsAsInEtcd(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
@@ -208,33 +220,42 @@ func TestGeneratedTLSFilesAdmitTheSameClientsAsInEtcd(t *testing.T) {
 	}
 }
 
-func TestIgnoredPartsOfCAAndCRLFilesAreLoggedOnce(t *testing.T) {
+func TestSkippedPartsOfPEMFilesAreLoggedOnceWithTheirLine(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	p := newFilePKI()
-	plain := p.plain()
+	files := p.plain()
+	files[crlFlag] = pemText("X509 CRL", p.ca.revoke(p.clients["revoked"]))
 	second := string(p.secondCA.pem())
-	directory := newFolder(t)
-	s := startOrExit(t, Etched, directory.publish(plain))
-	warnings := func() int { return len(s.Lines("ignoring a part of the C")) }
-	for count, appended := range [][2]string{
-		{caFlag, "a comment\n" + pemText("TRUSTED CERTIFICATE", p.ca.cert.Raw)},
-		{caFlag, " " + second},
-		{caFlag, string(p.secondCA.cert.Raw) + "\n"},
-		{caFlag, keyText(p.ca)},
-		{caFlag, pemText("TRUSTED CERTIFICATE", slices.Concat(p.secondCA.cert.Raw, fromHex("3000")))},
-		{crlFlag, "\n"},
-		{crlFlag, string(p.ca.revoke())},
-	} {
-		plain[appended[0]] += appended[1]
-		directory.publish(plain)
-		require.Equal(t, []string{"valid"}, p.admitted(t, s), count)
-		Eventually(t, "one more warning", func() bool { return warnings() == count })
+	skipped := map[string]string{
+		caFlag: strings.TrimSpace(second) + " # old\n", certFlag: pemText("X509 CERTIFICATE", p.ca.cert.Raw),
+		keyFlag: " " + keyText(p.ca), crlFlag: second,
 	}
-	directory.publish(tlsFiles{crlFlag: pemText("X509 CRL", p.ca.revoke()) + second})
-	s.Kill()
-	s.Restart(t)
-	assert.Equal(t, 2, warnings(), "at the start")
+	directory := newFolder(t)
+	var want []string
+	for flag, text := range skipped {
+		files[flag] += "a comment\n"
+		want = append(want, fmt.Sprint(filepath.Join(directory.path, flag), ":", strings.Count(files[flag], "\n")+1))
+		files[flag] += text
+	}
+	s := startOrExit(t, Etched, directory.publish(files))
+	logged := func() (places []string) {
+		for _, line := range s.Lines("ignoring a part of a PEM file") {
+			places = append(places, fmt.Sprint(line["path"], ":", line["line"]))
+		}
+		return places
+	}
+	require.Equal(t, []string{"valid"}, p.admitted(t, s))
+	assert.ElementsMatch(t, want, logged())
+
+	directory.publish(tlsFiles{caFlag: " " + second + string(p.ca.pem())})
+	Eventually(t, "the reload is logged", func() bool { return len(logged()) > len(want) })
+	require.Equal(t, []string{"valid"}, p.admitted(t, s))
+	caFile := filepath.Join(directory.path, caFlag)
+	assert.ElementsMatch(t, append(want, caFile+":1"), logged())
+
+	output, _ := exec.Command(Binary("etchedutl"), "status", "--endpoints=http://"+s.Client, "--cacert="+caFile).CombinedOutput()
+	assert.Contains(t, string(output), caFile+": line 1: the BEGIN marker is not at the start of its line")
 }
 
 func TestKeyExchangeMatchesEtcd(t *testing.T) {

@@ -3,6 +3,7 @@ package clusters
 import (
 	"crypto/x509"
 	"crypto/x509/pkix"
+	"encoding/pem"
 	"fmt"
 	"io"
 	"net"
@@ -109,13 +110,15 @@ func TestLeaseRenewalsContinueWhenNewPeerConnectionsFail(t *testing.T) {
 	t.Parallel()
 	ca := NewAuthority(t)
 	cert := ca.Sign(t, "peer", "peers.test")
-	members := twoMembers(t, append(withPeerTLS(cert, ca.File), "--peer-crl-file="+ca.Revoke(t))...)
+	other := string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: NewAuthority(t).Certificate.Raw}))
+	trusted := fileWith(t, other+string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca.Certificate.Raw})))
+	members := twoMembers(t, withPeerTLS(cert, trusted)...)
 	startNamed(t, "127.0.0.1", members)
 	probed := regexp.MustCompile(`peer_round_trip_time_seconds_count\S* [1-9]`)
 	for _, s := range members {
 		require.Eventually(t, func() bool { return probed.MatchString(httpBody(s, "/metrics")) }, time.Minute, time.Second/2)
 	}
-	ca.Revoke(t, cert)
+	require.NoError(t, os.Rename(fileWith(t, other), trusted))
 	require.False(t, acceptsPeerCert(t, ca, cert, members[0]))
 	requireRenewalAtEachMember(t, members)
 }

@@ -13,8 +13,8 @@ use etched_client::srv::clients::find_client_urls;
 use etched_client::{Client, ClientConfig, Timeouts};
 use etched_server::TlsInfo;
 
-use crate::Failure;
 use crate::usage::concat_flags;
+use crate::{Failure, sanitize};
 
 /// etcdctl's default.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
@@ -178,12 +178,17 @@ fn tls(args: &ParsedArguments, skip_verify: bool) -> Result<TlsInfo, Failure> {
     let file = |flag| Some(value(args, flag)).filter(|path| !path.is_empty()).map(PathBuf::from);
     let ca = TlsInfo { trusted_ca_file: file(&CA), ..TlsInfo::default() };
     let all = TlsInfo { cert_file: file(&CERT), key_file: file(&KEY), ..ca.clone() };
+    let mut skipped = Vec::new();
     for (flags, tls) in [("--cacert", ca), ("--cert and --key", all.clone())] {
         if tls != TlsInfo::default() {
             let client = Client::new(&ClientConfig { tls, skip_verify, ..ClientConfig::default() });
-            let usable = client.and_then(|client| client.tls().config());
-            usable.map_err(|error| Failure::Failed(format!("{flags}: {error}")))?;
+            let usable = client
+                .and_then(|client| client.tls().config().map(|_| client.tls().skipped_parts()));
+            skipped = usable.map_err(|error| Failure::Failed(format!("{flags}: {error}")))?;
         }
+    }
+    for part in skipped {
+        sanitize::note(&format!("ignoring a part of {part}"));
     }
     Ok(all)
 }

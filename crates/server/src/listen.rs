@@ -409,10 +409,14 @@ where
         Accepted::Secure(mut client) => {
             client.stream.get_mut().0.enable();
             let connection = connection.with_tls(client.common_name);
-            Box::pin(serve_connection(frontend, connection, client.stream, |tls| {
+            let serving = Box::pin(serve_connection(frontend, connection, client.stream, |tls| {
                 tls.get_ref().0.get_ref().as_fd()
-            }))
-            .await
+            }));
+            tokio::select! {
+                biased;
+                () = client.revoked => Ok(()),
+                result = serving => result,
+            }
         }
         Accepted::Refused => Ok(()),
     }

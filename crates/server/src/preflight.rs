@@ -139,6 +139,10 @@ pub fn check_move(config: &Config, step: MoveStep) -> MoveVerdict {
     };
     verdict.refused = refused_certificates(config);
     verdict.refused.extend(client_lockout(config));
+    for (side, tls) in [("clients", &config.client_tls), ("members", &config.peer_tls)] {
+        let unusable = etched_tls::unusable_crl(&tls.info);
+        verdict.refused.extend(unusable.map(|error| format!("TLS for {side}: {error}")));
+    }
     if cluster.members.len() > 1 && !config.force_new_cluster {
         verdict.refused.extend(member_lockouts(config, cluster.members.values()));
     }

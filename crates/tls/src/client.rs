@@ -1,7 +1,8 @@
 //! The client side: verifies that a server is another member, using the current certificate files.
 //!
 //! The server's certificate must have a valid [`chain`] and be valid for the host in the URL. As in etcd, a list of
-//! allowed names applies to servers too.
+//! allowed names applies to servers too. Unlike in etcd, so does the CRL: a member also sends and receives data on the
+//! connections that it accepts.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -18,9 +19,9 @@ use rustls::{
 
 use crate::chain::{self, Purpose};
 use crate::credentials::{Credentials, Expected};
-use crate::reloadable::Reloadable;
+use crate::reloadable::{Reloadable, locked};
+use crate::revocation::{Connections, Revocation, Revoked};
 use crate::roots::Roots;
-use crate::server::locked;
 use crate::verifier::AllowedNames;
 use crate::{
     Error, FileThread, Identity, Report, TlsInfo, go_errors, handshake, suites, system_roots,
@@ -37,6 +38,7 @@ pub struct Client {
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
     current: Mutex<FileThread<LoadedConfig>>,
+    connections: Connections,
 }
 
 /// The state that was last loaded from the files.
@@ -84,7 +86,8 @@ impl Client {
         let trusted = info.trusted_ca_file.as_deref().filter(|_| !skip_verify);
         let system = (trusted.is_none() && !skip_verify).then(system_roots::search_paths);
         let credentials = Credentials::new(info, key_pair, trusted, Purpose::Client, &provider)?;
-        credentials.log_ignored_authorities();
+        credentials.log_skipped();
+        let connections = credentials.connections();
         let allowed = AllowedNames::new(info);
         let versions = suites::versions(info);
         // Reject incompatible versions and cipher suites now rather than at the first connection.
@@ -92,7 +95,7 @@ impl Client {
             .with_protocol_versions(&versions)?;
         let loaded = LoadedConfig { credentials, system: None, config: None };
         let current = Mutex::new(FileThread::new("tls-files", loaded));
-        Ok(Self { system, server_name: None, allowed, provider, versions, current })
+        Ok(Self { system, server_name: None, allowed, provider, versions, current, connections })
     }
 
     /// Adds the requirements in `expected` to the checks for renewed certificate files.
@@ -112,6 +115,17 @@ impl Client {
         self.server_name = Some(name.map_err(invalid)?);
         locked(&self.current).value.config = None;
         Ok(self)
+    }
+
+    /// Returns a future that completes when the CRL revokes a certificate in `chain`, which a server has sent. The CRL
+    /// is reloaded only by [`Self::config`] and [`Self::report`].
+    pub fn until_revoked(&self, chain: &[CertificateDer<'_>]) -> Revoked {
+        self.connections.watch(chain)
+    }
+
+    /// Describes the parts of the files that are skipped, for tools that have no log.
+    pub fn skipped_parts(&self) -> Vec<String> {
+        locked(&self.current).value.credentials.describe_skipped()
     }
 
     /// Reads changed files, and returns the state of the certificates.
@@ -146,6 +160,7 @@ impl Client {
             roots: current.credentials.roots().or(system).cloned(),
             server_name: self.server_name.clone(),
             allowed: self.allowed.clone(),
+            revocation: current.credentials.revocation(),
             provider: Arc::clone(&self.provider),
         };
         let builder = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
@@ -172,6 +187,7 @@ struct ServerVerifier {
     /// Overrides the host in the URL.
     server_name: Option<ServerName<'static>>,
     allowed: AllowedNames,
+    revocation: Revocation,
     provider: Arc<CryptoProvider>,
 }
 
@@ -185,6 +201,7 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, RustlsError> {
         self.allowed.check(end_entity)?;
+        self.revocation.check(end_entity, intermediates)?;
         let server_name = self.server_name.as_ref().unwrap_or(server_name);
         let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
         let algorithms = self.provider.signature_verification_algorithms.all;

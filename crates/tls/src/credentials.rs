@@ -1,4 +1,4 @@
-//! The certificate, key and CAs that a TLS server or client currently uses, and the rules for replacing them.
+//! The certificate, key, CAs and CRL that a TLS server or client currently uses, and the rules for replacing them.
 //!
 //! Other programs renew these files, and may fail halfway. A changed file is therefore rejected if it has a fault that
 //! the version in use does not have. A rejected file is rechecked every second, because the passage of time or a change
@@ -15,7 +15,9 @@ use rustls::sign::CertifiedKey;
 use crate::chain::{self, Purpose};
 use crate::expiry::{Expiry, Report};
 use crate::files::KeyPair;
+use crate::pem::{self, Skipped};
 use crate::reloadable::Reloadable;
+use crate::revocation::{Connections, CrlFile, Revocation};
 use crate::roots::Roots;
 use crate::verifier::AllowedNames;
 use crate::x509::certificate::{Certificate, Fields};
@@ -38,6 +40,7 @@ pub(crate) struct Credentials {
     pub(crate) rules: RenewalPolicy,
     pair: Option<(PathBuf, PathBuf, Reloadable<KeyPair>)>,
     roots: Option<(PathBuf, Reloadable<Arc<Roots>>)>,
+    crl: Option<CrlFile>,
 }
 
 /// The rules for validating changed files.
@@ -50,7 +53,7 @@ pub(crate) struct RenewalPolicy {
 }
 
 impl Credentials {
-    /// Loads the CA file, and the certificate and key at the paths in `pair_paths`. `purpose` says whether the
+    /// Loads the CA and CRL files, and the certificate and key at the paths in `pair_paths`. `purpose` says whether the
     /// certificate is presented by a client or by a server.
     pub(crate) fn new(
         info: &TlsInfo,
@@ -70,7 +73,12 @@ impl Credentials {
         let allowed = AllowedNames::new(info);
         let provider = Arc::clone(provider);
         let rules = RenewalPolicy { expected: Expected::default(), purpose, allowed, provider };
-        Ok(Self { rules, pair: pair.transpose()?, roots: roots.transpose()? })
+        Ok(Self {
+            rules,
+            pair: pair.transpose()?,
+            roots: roots.transpose()?,
+            crl: info.crl_file.as_deref().map(CrlFile::new),
+        })
     }
 
     pub(crate) fn certified_key(&self) -> Option<&Arc<CertifiedKey>> {
@@ -81,6 +89,14 @@ impl Credentials {
         self.roots.as_ref().map(|(_, roots)| roots.value())
     }
 
+    pub(crate) fn revocation(&self) -> Revocation {
+        self.crl.as_ref().map(|crl| crl.list.value().clone()).unwrap_or_default()
+    }
+
+    pub(crate) fn connections(&self) -> Connections {
+        self.crl.as_ref().map(|crl| crl.connections.clone()).unwrap_or_default()
+    }
+
     /// Logs warnings about problems with the certificate and CA files at startup.
     pub(crate) fn log_faults(&self) {
         if let Some((cert, _, pair)) = &self.pair
@@ -88,27 +104,45 @@ impl Credentials {
         {
             tracing::warn!(path = %cert.display(), error, "clients will refuse the certificate of this server");
         }
-        self.log_ignored_authorities();
+        self.log_skipped();
     }
 
-    /// Logs a warning if any part of the CA file in use is ignored, or would be ignored by etcd.
-    pub(crate) fn log_ignored_authorities(&self) {
+    /// Logs the skipped parts of the certificate, key and CA files.
+    pub(crate) fn log_skipped(&self) {
+        self.log_skipped_in_pair();
+        self.log_skipped_authorities();
+    }
+
+    /// Describes the skipped parts of the certificate, key and CA files.
+    pub(crate) fn describe_skipped(&self) -> Vec<String> {
+        let in_roots = self.roots.iter().map(|(path, roots)| (path, &roots.value().skipped));
+        let mut descriptions = Vec::new();
+        for (path, parts) in self.skipped_in_pair().chain(in_roots) {
+            let parts = parts.iter().take(pem::REPORTS_MAX);
+            descriptions.extend(parts.map(|part| format!("{}: {part}", path.display())));
+        }
+        descriptions
+    }
+
+    fn skipped_in_pair(&self) -> impl Iterator<Item = (&PathBuf, &Vec<Skipped>)> {
+        self.pair.iter().flat_map(|(cert, key, pair)| {
+            [(cert, &pair.value().skipped_in_chain), (key, &pair.value().skipped_in_key)]
+        })
+    }
+
+    fn log_skipped_in_pair(&self) {
+        for (path, parts) in self.skipped_in_pair() {
+            pem::log_skipped(path.display(), parts);
+        }
+    }
+
+    fn log_skipped_authorities(&self) {
         let Some((path, roots)) = &self.roots else { return };
         let path = path.display();
-        let roots = roots.value();
-        let advice = "save complete PEM blocks, without a byte order mark";
-        if roots.flawed_blocks > 0 {
-            let advice =
-                "pad the Base64, end lines with LF or CRLF, and put nothing after an END marker";
-            tracing::warn!(%path, "what-to-do" = advice, "trusting a block of the CA file that etcd would skip");
-        }
-        if roots.is_empty() {
+        pem::log_skipped(&path, &roots.value().skipped);
+        if roots.value().is_empty() {
+            let advice = "save complete PEM blocks, without a byte order mark";
             tracing::warn!(%path, "what-to-do" = advice, "the CA file has no certificate, so every certificate is refused");
-        } else if roots.broken_blocks > 0 {
-            tracing::warn!(%path, "what-to-do" = advice, "ignoring a malformed block of the CA file");
-        } else if roots.ignored_parts > 0 {
-            let advice = "keep only PEM certificates, without trust settings, and begin each at the start of a line";
-            tracing::warn!(%path, parts = roots.ignored_parts, "what-to-do" = advice, "ignoring a part of the CA file");
         }
     }
 
@@ -129,13 +163,13 @@ impl Credentials {
             changed |= roots.refresh(|| {
                 let new = Roots::load(path)?;
                 match rules.roots_regression(&old, &new, local_pair) {
-                    Some(reason) => Err(unfit(path, reason.to_owned())),
+                    Some(reason) => Err(unfit(path, reason)),
                     None => Ok(Arc::new(new)),
                 }
             });
         }
         if changed {
-            self.log_ignored_authorities();
+            self.log_skipped_authorities();
         }
         if let Some((cert, key, pair)) = &mut self.pair {
             if changed {
@@ -143,15 +177,19 @@ impl Credentials {
             }
             let old = pair.value().clone();
             let roots = self.roots.as_ref().map(|(_, roots)| &**roots.value());
-            changed |= pair.refresh(|| {
+            let is_renewed = pair.refresh(|| {
                 let new = files::load_key_pair(cert, key, &rules.provider)?;
                 match rules.pair_regression(&old, &new, roots) {
                     Some(reason) => Err(unfit(cert, reason)),
                     None => Ok(new),
                 }
             });
+            if is_renewed {
+                changed = true;
+                self.log_skipped_in_pair();
+            }
         }
-        changed
+        changed | self.crl.as_mut().is_some_and(CrlFile::refresh)
     }
 
     pub(crate) fn report(&self) -> Report {
@@ -164,7 +202,8 @@ impl Credentials {
                 .is_some_and(|roots| !roots.has_valid(UnixTime::now())),
             callers: Vec::new(),
             has_refused_files: self.pair.as_ref().is_some_and(|(.., pair)| pair.has_failed())
-                || self.roots.as_ref().is_some_and(|(_, roots)| roots.has_failed()),
+                || self.roots.as_ref().is_some_and(|(_, roots)| roots.has_failed())
+                || self.crl.as_ref().is_some_and(|crl| crl.list.has_failed()),
         }
     }
 }
@@ -175,16 +214,16 @@ impl RenewalPolicy {
         old: &Roots,
         new: &Roots,
         local_pair: Option<(&Path, &Path, &KeyPair)>,
-    ) -> Option<&'static str> {
+    ) -> Option<String> {
         let now = UnixTime::now();
         if !old.has_valid(now) {
             return None;
         }
-        if new.broken_blocks > old.broken_blocks {
-            return Some(INCOMPLETE);
+        if broken(&new.skipped).count() > broken(&old.skipped).count() {
+            return incomplete(&new.skipped);
         }
         if new.is_empty() {
-            return Some("the file has no certificate");
+            return Some("the file has no certificate".to_owned());
         }
         // If the new file still contains one of the old CAs, it was edited on purpose. A removed CA may be compromised,
         // so the removal takes effect even if it locks everyone out.
@@ -192,7 +231,7 @@ impl RenewalPolicy {
             return None;
         }
         if !new.has_valid(now) {
-            return Some("each CA of the file has expired or is not yet valid");
+            return Some("each CA of the file has expired or is not yet valid".to_owned());
         }
         let (cert, key, pair) = local_pair.filter(|_| self.expected.is_mutual)?;
         let trusts = |roots, chain: &[_]| self.verification_error(roots, chain).is_none();
@@ -203,7 +242,8 @@ impl RenewalPolicy {
                 trusts(new, &renewed.certified.cert)
                     && self.pair_regression(pair, &renewed, Some(new)).is_none()
             });
-        (!is_acceptable).then_some("no CA of the file has signed the certificate of this member")
+        (!is_acceptable)
+            .then(|| "no CA of the file has signed the certificate of this member".to_owned())
     }
 
     fn pair_regression(
@@ -212,7 +252,9 @@ impl RenewalPolicy {
         new: &KeyPair,
         roots: Option<&Roots>,
     ) -> Option<String> {
-        if old == new || validity_error(&old.certified.cert[0]).is_some() {
+        if old.certified.cert == new.certified.cert
+            || validity_error(&old.certified.cert[0]).is_some()
+        {
             return None;
         }
         let mut faults = self.faults(old, roots).into_iter().zip(self.faults(new, roots));
@@ -250,7 +292,7 @@ impl RenewalPolicy {
             .is_ok_and(|names| hosts.iter().any(|host| names.matches_host(host)));
         let is_allowed = !is_mutual || self.allowed.check(leaf).is_ok();
         [
-            (pair.broken_blocks > 0).then(|| INCOMPLETE.to_owned()),
+            incomplete(&pair.skipped_in_chain),
             validity_error(leaf),
             (!has_usage)
                 .then(|| format!("the certificate lacks the usage {}", self.purpose.name())),
@@ -268,6 +310,15 @@ impl RenewalPolicy {
         let reason = chain::verify(roots, leaf, rest, self.purpose, algorithms, now).err()?;
         Some(describe(reason, now))
     }
+}
+
+fn broken(skipped: &[Skipped]) -> impl Iterator<Item = &Skipped> {
+    skipped.iter().filter(|part| part.is_broken_certificate)
+}
+
+/// Describes the last broken certificate, if there is one.
+fn incomplete(skipped: &[Skipped]) -> Option<String> {
+    broken(skipped).last().map(|part| format!("{INCOMPLETE}: {part}"))
 }
 
 /// Returns the name of the leaf's issuer, and whether the chain contains a valid intermediate CA with that name.

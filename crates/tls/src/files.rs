@@ -1,15 +1,13 @@
 //! Reads certificates and keys from PEM files.
 
-use std::io::Cursor;
 use std::path::Path;
 use std::sync::Arc;
 
-use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SigningKey};
-use x509_parser::pem::Pem;
 
-use crate::pem::{self, Block};
+use crate::pem::{self, Block, Pem, Skipped};
 use crate::x509::certificate::Fields;
 use crate::x509::key::PublicKey;
 use crate::x509::rejection::Rejection;
@@ -18,17 +16,19 @@ use crate::{Error, Identity, TlsInfo, x509};
 /// Maximum size of a certificate, key, CA or CRL file. A larger file is rejected without being read.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
-/// A chain of at least one certificate, with its key. Two pairs are equal if their chains are.
+/// A chain of at least one certificate, with its key.
 #[derive(Clone)]
 pub(crate) struct KeyPair {
     pub(crate) certified: Arc<CertifiedKey>,
-    /// Number of malformed PEM blocks after the leaf. Each may be a missing intermediate CA.
-    pub(crate) broken_blocks: usize,
+    pub(crate) skipped_in_chain: Vec<Skipped>,
+    pub(crate) skipped_in_key: Vec<Skipped>,
 }
 
 impl PartialEq for KeyPair {
     fn eq(&self, other: &Self) -> bool {
         self.certified.cert == other.certified.cert
+            && self.skipped_in_chain == other.skipped_in_chain
+            && self.skipped_in_key == other.skipped_in_key
     }
 }
 
@@ -44,35 +44,37 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, Error> {
 
 /// Loads the chain in a certificate file, skipping other blocks.
 pub(crate) fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    Ok(pem::blocks(&read(path)?).iter().filter_map(chain_certificate).collect())
+    Ok(parse_chain(&read(path)?).0)
 }
 
-/// Returns the certificate in a block of a certificate file. Unlike in a CA file, etcd checks the label here.
-fn chain_certificate(block: &Block<'_>) -> Option<CertificateDer<'static>> {
-    let der = block.content.as_ref().filter(|_| block.label == pem::CERTIFICATE)?;
-    (block.is_strict || Fields::parse(der).is_ok()).then(|| der.clone().into())
+/// Returns the first certificate in the text of a certificate file, as DER.
+pub fn certificate_from_pem(text: &[u8]) -> Option<CertificateDer<'static>> {
+    parse_chain(text).0.into_iter().next()
+}
+
+/// Returns the chain and the skipped parts. Unlike in a CA file, etcd checks the label here. A private key is not
+/// reported, because one file may hold both halves of a pair.
+fn parse_chain(text: &[u8]) -> (Vec<CertificateDer<'static>>, Vec<Skipped>) {
+    let mut pem = Pem::parse(text);
+    pem.blocks.retain(|block| !block.is_private_key());
+    let Pem { blocks, skipped } = pem.select(|block| {
+        (block.label != pem::CERTIFICATE).then_some("the label is not CERTIFICATE")
+    });
+    (blocks.into_iter().map(|block| block.content.into()).collect(), skipped)
 }
 
 /// Returns the common name of the certificate that `info` presents, or None if the certificate is unreadable.
 pub fn own_common_name(info: &TlsInfo) -> Option<String> {
-    let cert = info.cert_file.as_deref()?;
-    let load = |key| load_key_pair(cert, key, &aws_lc_rs::default_provider()).ok();
-    let chain = match info.key_file.as_deref().and_then(load) {
-        Some(pair) => pair.certified.cert.clone(),
-        None => load_certificates(cert).ok()?,
-    };
+    let chain = load_certificates(info.cert_file.as_deref()?).ok()?;
     Some(Identity::from_der(chain.first()?).ok()?.common_name)
 }
 
-/// Returns the first key in PEM text, as DER. For a certificate, returns its public key.
+/// Returns the first block of PEM text as DER, whatever its label is, as etcd does for the keys of tokens. For a
+/// certificate, returns its public key.
 pub fn key_from_pem(text: &[u8]) -> Option<Vec<u8>> {
-    let lenient = Pem::read(Cursor::new(pem::strip_whitespace(text))).ok().map(|(block, _)| block);
-    let is_private = |label: &[u8]| label.ends_with(b"PRIVATE KEY");
-    let needs_private = lenient.as_ref().is_some_and(|block| is_private(block.label.as_bytes()));
-    // Prefer the block that etcd reads, unless that is only the public half of an earlier, indented key.
-    let strict = pem::blocks(text).into_iter().find(|block| block.is_strict);
-    let strict = strict.filter(|block| !needs_private || is_private(block.label));
-    let der = strict.and_then(|block| block.content).or(lenient.map(|block| block.contents))?;
+    let Pem { blocks, skipped } = Pem::parse(text);
+    pem::log_skipped("a key file of --auth-token", &skipped);
+    let der = blocks.into_iter().next()?.content;
     match x509_parser::parse_x509_certificate(&der) {
         Ok((_, certificate)) => Some(certificate.public_key().raw.to_vec()),
         Err(_) => Some(der),
@@ -86,46 +88,42 @@ pub(crate) fn load_key_pair(
     provider: &CryptoProvider,
 ) -> Result<KeyPair, Error> {
     let refused = |reason| Error::Pair { cert: cert.to_owned(), key: key.to_owned(), reason };
-    let cert_text = read(cert)?;
-    let blocks = pem::blocks(&cert_text);
-    let is_certificate = |block: &Block<'_>| chain_certificate(block).is_some();
-    let Some(first) = blocks.iter().position(is_certificate) else {
-        return Err(refused("failed to find any PEM data in certificate input".to_owned()));
+    let (chain, skipped_in_chain) = parse_chain(&read(cert)?);
+    let Some(leaf) = chain.first() else {
+        let reason = "failed to find any PEM data in certificate input";
+        return Err(refused(reason.to_owned() + &first_skipped("certificate", &skipped_in_chain)));
     };
     let key_text = read(key)?;
-    let pair_from = |leaf: usize| pair_with_key(&blocks[leaf..], &key_text, provider);
-    // etcd may skip the first certificate because of a flaw in its PEM, and use a later one as the leaf.
-    let first_in_etcd = blocks.iter().position(|block| block.is_strict && is_certificate(block));
-    let pair = first_in_etcd.and_then(|leaf| pair_from(leaf).ok());
-    pair.map_or_else(|| pair_from(first), Ok).map_err(refused)
+    let Pem { blocks, skipped: skipped_in_key } = Pem::parse(&key_text);
+    let signing_key = matching_key(leaf, &blocks, provider).map_err(|reason| {
+        let in_chain = first_skipped("certificate", &skipped_in_chain);
+        refused(reason + &in_chain + &first_skipped("key", &skipped_in_key))
+    })?;
+    let certified = Arc::new(CertifiedKey::new(chain, signing_key));
+    Ok(KeyPair { certified, skipped_in_chain, skipped_in_key })
 }
 
-/// Pairs the chain in `blocks`, which begin with the leaf, with the matching key in `key_text`.
-fn pair_with_key(
+/// Describes the first skipped part of a file for an error message, because it may be the cause.
+fn first_skipped(kind: &str, skipped: &[Skipped]) -> String {
+    let describe = |part| format!("; skipped in the {kind} file: {part}");
+    skipped.first().map(describe).unwrap_or_default()
+}
+
+/// Returns the key of `leaf` among the blocks of a key file.
+fn matching_key(
+    leaf: &[u8],
     blocks: &[Block<'_>],
-    key_text: &[u8],
     provider: &CryptoProvider,
-) -> Result<KeyPair, String> {
-    let chain: Vec<_> = blocks.iter().filter_map(chain_certificate).collect();
-    let is_key = |block: &Block<'_>| block.label.ends_with(b"PRIVATE KEY");
-    let key_blocks = pem::blocks(key_text).into_iter().filter(is_key);
-    let secrets: Vec<_> = key_blocks.filter_map(|block| block.content).collect();
-    let mut keys = secrets.iter().filter_map(|der| load_key(der, provider)).peekable();
+) -> Result<Arc<dyn SigningKey>, String> {
+    let secrets = blocks.iter().filter(|block| block.is_private_key());
+    let mut keys = secrets.filter_map(|block| load_key(&block.content, provider)).peekable();
     if keys.peek().is_none() {
-        return Err(match secrets.is_empty() || is_encrypted(key_text) {
-            true => why_no_key(key_text).to_owned(),
-            false => why_unsupported(&chain[0]),
-        });
+        return Err(why_no_key(leaf, blocks));
     }
-    let leaf = Fields::parse(&chain[0]).map_err(|_| "unusable certificate: BadEncoding")?;
+    let leaf = Fields::parse(leaf).map_err(|_| "unusable certificate: BadEncoding")?;
     // The pair is also accepted if rustls cannot tell whether the keys match.
     let key = keys.find(|key| key.public_key().is_none_or(|public| *public == *leaf.key_info));
-    let key = key.ok_or("private key does not match public key")?;
-    let is_broken = |block: &&Block<'_>| {
-        block.may_be_certificate() && !block.is_strict && chain_certificate(block).is_none()
-    };
-    let broken_blocks = blocks.iter().filter(is_broken).count();
-    Ok(KeyPair { certified: Arc::new(CertifiedKey::new(chain, key)), broken_blocks })
+    key.ok_or_else(|| "private key does not match public key".to_owned())
 }
 
 /// Loads a private key. As in Go, the content decides the format, and bytes after the key are ignored. Errors are
@@ -140,21 +138,24 @@ fn load_key(der: &[u8], provider: &CryptoProvider) -> Option<Arc<dyn SigningKey>
     formats.iter().find_map(|key| provider.key_provider.load_private_key(key.clone_key()).ok())
 }
 
-fn is_encrypted(key_text: &[u8]) -> bool {
-    let text = String::from_utf8_lossy(key_text);
-    text.contains("-----BEGIN ENCRYPTED PRIVATE KEY-----")
-        || text.contains("Proc-Type: 4,ENCRYPTED")
-}
-
-/// Explains why PEM text has no readable private key. The explanations are constants, so they cannot reveal a key.
-fn why_no_key(text: &[u8]) -> &'static str {
-    let text = String::from_utf8_lossy(text);
-    if is_encrypted(text.as_bytes()) {
-        "the private key is encrypted; decrypt it with openssl pkey"
-    } else if text.contains("-----BEGIN CERTIFICATE-----") && !text.contains("PRIVATE KEY-----") {
-        "found a certificate rather than a key in the PEM for the private key"
+/// Explains why the blocks have no usable private key. The explanation quotes nothing from them.
+fn why_no_key(leaf: &[u8], blocks: &[Block<'_>]) -> String {
+    const SEQUENCE: u8 = 0x30;
+    // The traditional format of OpenSSL names the cipher in headers, and its content is not DER.
+    let is_encrypted = |block: &Block<'_>| {
+        let is_der = block.content.starts_with(&[SEQUENCE])
+            && x509::first_element(&block.content) == Some(&block.content[..]);
+        block.label == b"ENCRYPTED PRIVATE KEY"
+            || (block.is_private_key() && block.has_headers && !is_der)
+    };
+    if blocks.iter().any(is_encrypted) {
+        "the private key is encrypted; decrypt it with openssl pkey".to_owned()
+    } else if blocks.iter().any(Block::is_private_key) {
+        why_unsupported(leaf)
+    } else if blocks.iter().any(|block| block.label == pem::CERTIFICATE) {
+        "found a certificate rather than a key in the PEM for the private key".to_owned()
     } else {
-        "failed to find any PEM data in key input"
+        "failed to find any PEM data in key input".to_owned()
     }
 }
 
@@ -173,19 +174,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pem_key_parsing_tolerates_whitespace_bom_and_comments() {
-        for text in [
-            "-----BEGIN PUBLIC KEY-----\nAAEC\nAwQF\n-----END PUBLIC KEY-----\n",
-            "-----BEGIN PUBLIC KEY-----\r\nAAEC\r\nAwQF\r\n-----END PUBLIC KEY-----",
-            "  -----BEGIN PUBLIC KEY-----\n\tAA EC\n  AwQF \n  -----END PUBLIC KEY-----\n",
-            "\u{feff}-----BEGIN PUBLIC KEY-----\nAAECAwQF\n-----END PUBLIC KEY-----\n",
-            "-----BEGIN PUBLIC KEY-----\nComment: a\n\nAAECAwQF\n-----END PUBLIC KEY-----\n",
-            " -----BEGIN A-----\n AAAA\n -----END A-----\n-----BEGIN A-----\nAAECAwQF\n-----END A-----\n",
-            "of the tests\n-----BEGIN PUBLIC KEY-----\nAAECAwQF\n-----END PUBLIC KEY-----\n",
-        ] {
+    fn token_key_is_the_first_block_that_go_reads() {
+        let good = "-----BEGIN PUBLIC KEY-----\nAAEC\nAwQF\n-----END PUBLIC KEY-----\n";
+        let other = "-----BEGIN A-----\nAAAA\n-----END A-----\n";
+        for text in [format!("a comment\n{good}{other}"), format!(" {other}{good}")] {
             assert_eq!(key_from_pem(text.as_bytes()), Some(vec![0, 1, 2, 3, 4, 5]), "{text:?}");
         }
-        assert_eq!(key_from_pem(b"AAECAwQF"), None);
+        for text in [format!("\u{feff}{good}"), format!(" {good}"), "AAECAwQF".to_owned()] {
+            assert_eq!(key_from_pem(text.as_bytes()), None, "{text:?}");
+        }
     }
 
     #[test]
@@ -200,13 +197,13 @@ mod tests {
             (format!("{certificate}{encrypted}"), "is encrypted"),
             (encrypted, "is encrypted"),
             (block("RSA PRIVATE KEY", headers), "is encrypted"),
-            (format!("{certificate}{}", block("PRIVATE KEY", "!!!!")), "any PEM data"),
+            (block("PRIVATE KEY", "!!!!"), "any PEM data"),
+            (block("ECPRIVATE KEY", "AAEC"), "any PEM data"),
             (certificate, "a certificate rather than a key"),
             (String::new(), "any PEM data"),
         ] {
-            let chain = block("CERTIFICATE", "AAEC");
-            let chain = pem::blocks(chain.as_bytes());
-            let pair = pair_with_key(&chain, text.as_bytes(), &aws_lc_rs::default_provider());
+            let provider = rustls::crypto::aws_lc_rs::default_provider();
+            let pair = matching_key(&[0, 1, 2], &Pem::parse(text.as_bytes()).blocks, &provider);
             assert!(pair.err().unwrap().contains(expected), "{text}");
         }
     }

@@ -10,10 +10,11 @@ use rustls::server::Acceptor;
 use rustls::server::danger::ClientCertVerifier as _;
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
+use crate::revocation::Revocation;
 use crate::revoked::RevocationList;
 use crate::roots::Roots;
 use crate::tests::revocation_list;
-use crate::verifier::{AllowedNames, ClientVerifier, Revocation};
+use crate::verifier::{AllowedNames, ClientVerifier};
 use crate::{Hello, Identity, TlsInfo, describe_error, files};
 
 const DIRECTORY: &str = env!("CARGO_MANIFEST_DIR");

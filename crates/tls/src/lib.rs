@@ -11,6 +11,7 @@
 //! Invariants:
 //! - An unusable file is reported once, and the previously loaded content stays in effect.
 //! - If the CRL has never been readable, every certificate is rejected.
+//! - A reloaded CRL also applies to open connections, through [`Revoked`].
 //! - Sessions are not resumed, because a ticket would outlive the CA and CRL under which it was issued.
 //! - No key material reaches an error or a log line.
 //!
@@ -40,6 +41,7 @@ mod lockouts;
 mod pem;
 mod reloadable;
 mod remote;
+mod revocation;
 mod revoked;
 mod roots;
 mod self_signed;
@@ -58,16 +60,19 @@ pub use credentials::Expected;
 pub use error::Error;
 pub use expiry::{Expiry, Presence, Report};
 pub use file_thread::FileThread;
-pub use files::{key_from_pem, own_common_name};
+pub use files::{certificate_from_pem, key_from_pem, own_common_name};
 pub use go_errors::{PlaintextProtocol, describe_error, describe_rejection};
 pub use hello::Hello;
 pub use identity::Identity;
 pub use info::{TlsInfo, Version};
 pub use lockouts::{
-    Lockout, is_valid_server_name, unsupported_authorities, unsupported_member_chain,
+    Lockout, is_valid_server_name, unsupported_authorities, unsupported_member_chain, unusable_crl,
 };
 pub use remote::{Resolver, check_remote};
+pub use revocation::Revoked;
+pub use roots::trusted_certificates;
 pub use self_signed::self_signed;
 pub use server::Server;
 pub use shared_ca::shared_ca;
 pub use suites::{check_names as check_cipher_suites, unsupported as unsupported_cipher_suites};
+pub use system_roots::trust_anchors;

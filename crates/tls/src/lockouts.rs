@@ -9,9 +9,10 @@ use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::{ServerName, UnixTime};
 
 use crate::chain::{self, Purpose};
+use crate::revoked::RevocationList;
 use crate::roots::Roots;
 use crate::x509::rejection::{OnlyInGo, Rejection};
-use crate::{TlsInfo, files};
+use crate::{Error, TlsInfo, files};
 
 /// A certificate file that would make etched reject every client, or make peers reject the local member.
 #[derive(Debug, thiserror::Error)]
@@ -53,6 +54,13 @@ pub fn unsupported_member_chain(info: &TlsInfo) -> Option<Lockout> {
     let cert_file = info.cert_file.as_deref()?;
     check(cert_file, Purpose::Server)
         .or_else(|| check(info.client_cert_file.as_deref().unwrap_or(cert_file), Purpose::Client))
+}
+
+/// Checks the content of the CRL file. etcd ignores everything after the first list, whereas etched refuses every
+/// certificate if the rest may be a damaged list.
+pub fn unusable_crl(info: &TlsInfo) -> Option<Error> {
+    let error = RevocationList::load(info.crl_file.as_deref()?).err()?;
+    matches!(error, Error::Content { .. }).then_some(error)
 }
 
 /// Whether etched can open a TLS connection to a host with this name. Go is less strict, and also accepts names such as

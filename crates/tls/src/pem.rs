@@ -1,125 +1,214 @@
-//! Splits PEM text into blocks, and tells which of them etcd would read.
+//! The only PEM reader of the product. It reads exactly the blocks that Go's `pem.Decode` reads, so that no file gives
+//! more access than in etcd.
 //!
-//! The rustls parser skips unknown labels and rejects headers, so it only decodes the Base64 here. It also tolerates
-//! flaws that make Go skip a block. Such blocks are marked, and each caller decides whether to use them.
+//! Everything else that may be meant as a block is reported with its line. Plain text between blocks is a comment.
+//! Labels mean nothing here: each caller applies etcd's rule for its kind of file.
 
-use rustls::pki_types::PrivatePkcs8KeyDer;
-use rustls::pki_types::pem::PemObject as _;
+use std::fmt;
+
+use base64::Engine as _;
+use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 
 pub(crate) const CERTIFICATE: &[u8] = b"CERTIFICATE";
 const BEGIN: &[u8] = b"-----BEGIN";
-const END: &[u8] = b"-----END";
+const END: &[u8] = b"-----END ";
 const DASHES: &[u8] = b"-----";
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+/// As in Go, the padding is required, and the unused bits before it may have any value.
+const BASE64: GeneralPurpose = GeneralPurpose::new(
+    &base64::alphabet::STANDARD,
+    GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
+);
+/// Maximum number of skipped parts that are reported for one file. Further parts are skipped silently.
+pub(crate) const REPORTS_MAX: usize = 16;
 
-/// The text from one BEGIN line to the next. It may hold a key, so it does not implement `Debug`.
+const NO_BEGIN: &str = "the block has no valid BEGIN line";
+const NO_END: &str = "the block has no END line";
+const BINARY: &str = "binary data, such as DER or UTF-16, is not PEM";
+
+/// The content of a PEM file.
 #[derive(Default)]
+pub(crate) struct Pem<'a> {
+    pub(crate) blocks: Vec<Block<'a>>,
+    pub(crate) skipped: Vec<Skipped>,
+}
+
+/// A well-formed block. It may hold a key, so it does not implement `Debug`.
 pub(crate) struct Block<'a> {
-    /// If the BEGIN line is malformed, this is the rest of that line.
+    line: usize,
     pub(crate) label: &'a [u8],
-    /// None if the block is truncated, or its Base64 is invalid.
-    pub(crate) content: Option<Vec<u8>>,
     pub(crate) has_headers: bool,
-    /// Whether Go reads this block. Go needs Base64 padding, a line feed in each line end, and no text after the END
-    /// marker.
-    pub(crate) is_strict: bool,
+    pub(crate) content: Vec<u8>,
 }
 
-impl<'a> Block<'a> {
-    fn parse(text: &'a [u8], follows_line_feed: bool) -> Self {
-        let lines = text.split_inclusive(|byte| *byte == b'\n').map(trim_line_end);
-        let mut block = Self::from_lines(lines);
-        block.is_strict &= follows_line_feed;
-        if block.content.is_some() {
-            return block;
+/// A part of a file that is not used. It quotes nothing from the file, which may hold a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Skipped {
+    pub(crate) line: usize,
+    pub(crate) reason: &'static str,
+    /// Whether the part looks like a damaged or half-written certificate, as opposed to one that is commented out.
+    pub(crate) is_broken_certificate: bool,
+}
+
+/// A block whose END line has not been reached.
+#[derive(Default)]
+struct OpenBlock<'a> {
+    line: usize,
+    label: &'a [u8],
+    /// Whether the BEGIN marker is where a program would write it.
+    starts_line: bool,
+    fault: Option<&'static str>,
+    has_headers: bool,
+    is_in_body: bool,
+    base64: Vec<u8>,
+}
+
+impl<'a> Pem<'a> {
+    pub(crate) fn parse(text: &'a [u8]) -> Self {
+        let mut pem = Self::default();
+        let mut open: Option<OpenBlock<'a>> = None;
+        let mut is_abandoned = false;
+        for (number, line) in (1..).zip(text.split_inclusive(|byte| *byte == b'\n')) {
+            let line = trim_line_end(line);
+            if let Some(trailer) = line.strip_prefix(END) {
+                let block = open.take().unwrap_or_else(|| OpenBlock::faulty(number, NO_BEGIN));
+                // Go takes such a line for a header, and then reads nothing more.
+                is_abandoned |= block.fault.is_none() && !block.is_in_body && line.contains(&b':');
+                match block.decode(trailer) {
+                    Ok(_) if is_abandoned => pem.skip(&block, "an earlier END line has a colon"),
+                    Ok(complete) => pem.blocks.push(complete),
+                    Err(reason) => pem.skip(&block, reason),
+                }
+                // The line has the next marker too if files without a final line break were joined.
+                open = OpenBlock::begin(number, line);
+                continue;
+            }
+            match (OpenBlock::begin(number, line), &mut open) {
+                (Some(next), _) => pem.skip_unfinished(open.replace(next)),
+                (None, Some(block)) => block.add(line),
+                (None, None) => open = stray(line).map(|fault| OpenBlock::faulty(number, fault)),
+            }
         }
-        let lines = text.split(|byte| matches!(byte, b'\n' | b'\r')).map(trim_line_end);
-        Self { is_strict: false, ..Self::from_lines(lines) }
+        pem.skip_unfinished(open);
+        pem
     }
 
-    fn from_lines(mut lines: impl Iterator<Item = &'a [u8]>) -> Self {
-        let first = lines.next().and_then(|line| line.strip_prefix(b"-----BEGIN "));
-        let first = first.unwrap_or_default();
-        let Some(label) = first.strip_suffix(DASHES) else {
-            return Self { label: first, ..Self::default() };
+    /// Keeps the blocks for which `reason_to_skip` has no reason, and reports the others.
+    pub(crate) fn select(
+        mut self,
+        reason_to_skip: impl Fn(&Block<'_>) -> Option<&'static str>,
+    ) -> Self {
+        self.blocks.retain(|block| {
+            let reason = reason_to_skip(block);
+            self.skipped.extend(reason.map(|reason| block.skipped(reason)));
+            reason.is_none()
+        });
+        self.skipped.sort_by_key(|part| part.line);
+        self
+    }
+
+    fn skip(&mut self, block: &OpenBlock<'_>, reason: &'static str) {
+        // A truncated label may be that of a certificate.
+        let may_be_certificate = CERTIFICATE.starts_with(block.label)
+            || last_position(block.label, CERTIFICATE).is_some();
+        let is_broken_certificate = block.starts_line && may_be_certificate;
+        self.skipped.push(Skipped { line: block.line, reason, is_broken_certificate });
+    }
+
+    fn skip_unfinished(&mut self, block: Option<OpenBlock<'_>>) {
+        if let Some(block) = block {
+            self.skip(&block, block.fault.unwrap_or(NO_END));
+        }
+    }
+}
+
+impl Block<'_> {
+    /// Whether Go's TLS takes the block for a private key.
+    pub(crate) fn is_private_key(&self) -> bool {
+        self.label == b"PRIVATE KEY" || self.label.ends_with(b" PRIVATE KEY")
+    }
+
+    pub(crate) fn skipped(&self, reason: &'static str) -> Skipped {
+        Skipped { line: self.line, reason, is_broken_certificate: false }
+    }
+}
+
+impl fmt::Display for Skipped {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "line {}: {}", self.line, self.reason)
+    }
+}
+
+impl<'a> OpenBlock<'a> {
+    fn faulty(line: usize, fault: &'static str) -> Self {
+        Self { line, fault: Some(fault), ..Self::default() }
+    }
+
+    /// Opens a block if the line has a BEGIN marker anywhere.
+    fn begin(number: usize, line: &'a [u8]) -> Option<Self> {
+        let (before, marked) = line.split_at(last_position(line, BEGIN)?);
+        let rest = marked[BEGIN.len()..].strip_prefix(b" ").unwrap_or_default();
+        let label = rest.strip_suffix(DASHES);
+        let fault = match before {
+            BYTE_ORDER_MARK => Some("a byte order mark precedes the BEGIN marker"),
+            _ if line.contains(&b'\r') => Some("lines must end with LF or CRLF"),
+            [] => label.is_none().then_some(NO_BEGIN),
+            _ => Some("the BEGIN marker is not at the start of its line"),
         };
-        let end = [END, b" ", label, DASHES].concat();
-        let mut block = Self { label, ..Self::default() };
-        let mut base64 = Vec::new();
-        let mut is_in_body = false;
-        for line in lines {
-            if let Some(after_end) = line.strip_prefix(&end[..]) {
-                block.content = decode_base64(&base64);
-                block.is_strict = block.content.is_some()
-                    && after_end.is_empty()
-                    && base64.len().is_multiple_of(4)
-                    && base64.iter().all(u8::is_ascii_graphic);
-                break;
-            }
-            if line.starts_with(END) {
-                break;
-            }
-            is_in_body |= !line.contains(&b':');
-            if is_in_body {
-                base64.extend(line.iter().filter(|byte| !matches!(byte, b' ' | b'\t' | b'\r')));
-            } else {
-                block.has_headers = true;
-            }
+        let starts_line = line.starts_with(BEGIN) || before == BYTE_ORDER_MARK;
+        let label = label.unwrap_or(rest);
+        Some(Self { line: number, label, starts_line, fault, ..Self::default() })
+    }
+
+    fn add(&mut self, line: &[u8]) {
+        self.is_in_body |= !line.contains(&b':');
+        if self.is_in_body {
+            self.base64.extend(line.iter().filter(|byte| !matches!(byte, b' ' | b'\t' | b'\r')));
+        } else {
+            self.has_headers = true;
         }
-        block
     }
 
-    /// Whether the label names a certificate, or is truncated too early to tell.
-    pub(crate) fn may_be_certificate(&self) -> bool {
-        CERTIFICATE.starts_with(self.label) || positions(self.label, CERTIFICATE).next().is_some()
+    /// Completes the block. `trailer` is its last line after the word END.
+    fn decode(&self, trailer: &[u8]) -> Result<Block<'a>, &'static str> {
+        self.fault.map_or(Ok(()), Err)?;
+        match trailer.strip_prefix(self.label).and_then(|rest| rest.strip_prefix(DASHES)) {
+            None => return Err("the END line does not match the BEGIN line"),
+            Some([_, ..]) => return Err("text follows the END marker"),
+            Some([]) if self.has_headers && !self.is_in_body => {
+                return Err("the block has only headers");
+            }
+            Some([]) => {}
+        }
+        let content = BASE64
+            .decode(&self.base64)
+            .map_err(|_| "the Base64 is invalid, or lacks its padding")?;
+        Ok(Block { line: self.line, label: self.label, has_headers: self.has_headers, content })
     }
 }
 
-/// Returns the blocks that begin at the start of a line, including malformed ones. As in Go, a byte order mark makes a
-/// block on the first line unreadable.
-pub(crate) fn blocks(text: &[u8]) -> Vec<Block<'_>> {
-    let byte_before = |at: usize| text[..at].last().copied().unwrap_or(b'\n');
-    let starts = positions(text, BEGIN).filter(|at| matches!(byte_before(*at), b'\n' | b'\r'));
-    let is_hidden = text.strip_prefix(BYTE_ORDER_MARK).is_some_and(|rest| rest.starts_with(BEGIN));
-    let blocks = split_at(text, starts, |at| byte_before(at) == b'\n');
-    is_hidden.then(Block::default).into_iter().chain(blocks).collect()
+/// Logs the skipped parts of a file.
+pub(crate) fn log_skipped(path: impl fmt::Display, skipped: &[Skipped]) {
+    for Skipped { line, reason, .. } in skipped.iter().take(REPORTS_MAX) {
+        tracing::warn!(%path, line, reason, "ignoring a part of a PEM file");
+    }
 }
 
-/// Like [`blocks`], but a block may begin anywhere in a line.
-pub(crate) fn blocks_anywhere(text: &[u8]) -> Vec<Block<'_>> {
-    split_at(text, positions(text, BEGIN), |_| false)
+/// Returns why a line outside all blocks is more than a comment.
+fn stray(line: &[u8]) -> Option<&'static str> {
+    if line.iter().any(|byte| *byte < b'\t') {
+        return Some(BINARY);
+    }
+    if [&b"--BEGIN"[..], b"--END"].iter().any(|marker| last_position(line, marker).is_some()) {
+        return Some(NO_BEGIN);
+    }
+    // The Base64 of every certificate and revocation list begins with these letters.
+    let first_line = line.trim_ascii_start().get(..48).filter(|start| start.starts_with(b"MI"))?;
+    BASE64.decode(first_line).is_ok().then_some(NO_BEGIN)
 }
 
-/// Counts everything that may be meant as an object: blocks, even indented or partial ones, and binary data such as
-/// appended DER or UTF-16. Plain text between blocks is a comment.
-pub(crate) fn count_parts(text: &[u8]) -> usize {
-    let has_binary_data = text.iter().any(|byte| *byte < b'\t');
-    positions(text, BEGIN).count().max(positions(text, END).count()) + usize::from(has_binary_data)
-}
-
-/// Removes the byte order mark, indentation, and whitespace within the Base64 content.
-pub(crate) fn strip_whitespace(text: &[u8]) -> Vec<u8> {
-    let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
-    let line = |line: &[u8]| match line.trim_ascii_start() {
-        boundary if boundary.starts_with(DASHES) => boundary.to_vec(),
-        rest => rest.iter().copied().filter(|byte| !matches!(byte, b' ' | b'\t')).collect(),
-    };
-    text.split_inclusive(|byte| *byte == b'\n').flat_map(line).collect()
-}
-
-fn split_at(
-    text: &[u8],
-    starts: impl Iterator<Item = usize>,
-    follows_line_feed: impl Fn(usize) -> bool,
-) -> Vec<Block<'_>> {
-    let boundaries: Vec<usize> = starts.chain([text.len()]).collect();
-    let parse = |pair: &[usize]| Block::parse(&text[pair[0]..pair[1]], follows_line_feed(pair[0]));
-    boundaries.windows(2).map(parse).collect()
-}
-
-/// Returns the offsets at which `marker` occurs.
-fn positions(text: &[u8], marker: &[u8]) -> impl Iterator<Item = usize> {
-    (0..text.len()).filter(move |at| text[*at] == marker[0] && text[*at..].starts_with(marker))
+fn last_position(text: &[u8], marker: &[u8]) -> Option<usize> {
+    text.windows(marker.len()).rposition(|window| window[0] == marker[0] && window == marker)
 }
 
 fn trim_line_end(line: &[u8]) -> &[u8] {
@@ -130,33 +219,63 @@ fn trim_line_end(line: &[u8]) -> &[u8] {
     line
 }
 
-/// Decodes the text as a private key, because rustls then works in constant time. The error could quote a key.
-fn decode_base64(base64: &[u8]) -> Option<Vec<u8>> {
-    let text = [BEGIN, b" PRIVATE KEY-----\n", base64, b"\n", END, b" PRIVATE KEY-----\n"].concat();
-    Some(PrivatePkcs8KeyDer::from_pem_slice(&text).ok()?.secret_pkcs8_der().to_vec())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const GOOD: &str = "-----BEGIN A-----\nAAE=\n-----END A-----\n";
+
     #[test]
-    fn block_is_marked_strict_only_if_go_accepts_it() {
-        for (text, is_readable, is_strict) in [
-            ("-----BEGIN A-----\nAAE=\n-----END A-----", true, true),
-            ("x\n-----BEGIN A-----\t\r\nk: v\r\n\r\nAA E=\r\n-----END A----- \r\nx", true, true),
-            ("-----BEGIN A-----\nAAE\n-----END A-----\n", true, false),
-            ("-----BEGIN A-----\nAAE=\n-----END A-----x\n", true, false),
-            ("-----BEGIN A-----\r\nAAE=\r\n-----END A-----\r", true, false),
-            ("-----BEGIN A-----\rAAE=\r-----END A-----\r", true, false),
-            ("-----BEGIN A-----\nAAE=\n-----END B-----\n", false, false),
-            ("-----BEGIN A-----\n\nk: v\nAAE=\n-----END A-----\n", false, false),
-            ("-----BEGIN A-----\nAAE=\n", false, false),
-            ("\u{feff}-----BEGIN A-----\nAAE=\n-----END A-----\n", false, false),
+    fn blocks_that_go_reads_are_read_without_a_report() {
+        for text in [
+            GOOD,
+            GOOD.trim_end(),
+            "x\n-----BEGIN A-----\t\r\nk: v\r\n\r\nAA E=\r\n-----END A----- \r\nx",
+            "\u{feff}\n-----BEGIN -----\n A\rA\nF=\n\n-----END -----\nMISSING is a comment\n",
         ] {
-            let [block] = &blocks(text.as_bytes())[..] else { panic!("not one block: {text:?}") };
-            assert_eq!(block.content, is_readable.then(|| vec![0, 1]), "{text:?}");
-            assert_eq!(block.is_strict, is_strict, "{text:?}");
+            let pem = Pem::parse(text.as_bytes());
+            assert!(matches!(&pem.blocks[..], [block] if block.content == [0, 1]), "{text:?}");
+            assert_eq!(pem.skipped, [], "{text:?}");
         }
+    }
+
+    #[test]
+    fn part_that_go_skips_is_reported_with_its_line_and_cause() {
+        for (text, cause) in [
+            ("-----BEGIN A-----\nAAE\n-----END A-----", "padding"),
+            ("-----BEGIN A-----\nAA==AA==\n-----END A-----", "Base64"),
+            ("-----BEGIN A-----\n\nk: v\nAAE=\n-----END A-----", "Base64"),
+            ("-----BEGIN A-----\nk: v\n-----END A-----", "only headers"),
+            ("-----BEGIN A-----\nAAE=\n-----END A-----x", "text follows"),
+            ("-----BEGIN A-----\nAAE=\n-----END B-----", "does not match"),
+            ("-----BEGIN A-----\rAAE=\r-----END A-----", "LF or CRLF"),
+            ("-----BEGIN A-----\nAAE=", "no END"),
+            ("-----BEGIN A----\nAAE=\n-----END A-----", "no valid BEGIN"),
+            ("-----END A-----", "no valid BEGIN"),
+            (&"MIIB".repeat(16), "no valid BEGIN"),
+            (" -----BEGIN A-----\n AAE=\n -----END A-----", "start of its line"),
+            ("\u{feff}-----BEGIN A-----\nAAE=\n-----END A-----", "byte order mark"),
+            ("-\0-\0\n\0B\0", "binary"),
+        ] {
+            let text = format!("{GOOD}{text}\n{GOOD}");
+            let pem = Pem::parse(text.as_bytes());
+            assert_eq!(pem.blocks.len(), 2, "{text:?}");
+            let [part] = &pem.skipped[..] else { panic!("{text:?}: {:?}", pem.skipped) };
+            assert!(part.line == 4 && part.reason.contains(cause), "{text:?}: {part}");
+        }
+    }
+
+    #[test]
+    fn blocks_without_a_line_break_between_them_are_both_skipped() {
+        let text = format!("{}{GOOD}", GOOD.trim_end());
+        let pem = Pem::parse(text.as_bytes());
+        assert!(pem.blocks.is_empty());
+        assert_eq!(Vec::from_iter(pem.skipped.iter().map(|part| part.line)), [1, 3]);
+    }
+
+    #[test]
+    fn nothing_is_read_after_an_end_line_that_go_takes_for_a_header() {
+        let text = format!("-----BEGIN A-----\n-----END A----- k: v\n{GOOD}");
+        assert!(Pem::parse(text.as_bytes()).blocks.is_empty());
     }
 }

@@ -7,9 +7,10 @@ use rustls::DistinguishedName;
 use rustls::pki_types::{CertificateDer, UnixTime};
 
 use crate::expiry::{self, DAY, Expiry};
+use crate::pem::{self, Block, Pem, Skipped};
 use crate::x509::certificate::{Certificate, Fields};
 use crate::x509::rejection::Rejection;
-use crate::{Error, files, pem};
+use crate::{Error, files};
 
 /// Seconds after its expiry at which a CA is no longer reported, provided that the file also contains a valid CA. CA
 /// bundles often retain old CAs.
@@ -20,12 +21,7 @@ const EXPIRED_REPORT_PERIOD: i64 = 7 * DAY;
 pub(crate) struct Roots {
     roots: Vec<Root>,
     subjects: Vec<DistinguishedName>,
-    /// Number of certificate blocks that were ignored because their PEM is malformed.
-    pub(crate) broken_blocks: usize,
-    /// Number of trusted certificates that etcd would skip because of a flaw in their PEM.
-    pub(crate) flawed_blocks: usize,
-    /// Number of parts of the file that were ignored for any reason.
-    pub(crate) ignored_parts: usize,
+    pub(crate) skipped: Vec<Skipped>,
 }
 
 #[derive(Debug)]
@@ -41,23 +37,15 @@ struct Root {
 
 impl PartialEq for Roots {
     fn eq(&self, other: &Self) -> bool {
-        self.certificates().eq(other.certificates())
-            && self.broken_blocks == other.broken_blocks
-            && self.ignored_parts == other.ignored_parts
+        self.certificates().eq(other.certificates()) && self.skipped == other.skipped
     }
 }
 
 impl Roots {
     /// Loads a CA file.
     pub(crate) fn load(path: &Path) -> Result<Self, Error> {
-        let CaFile { certificates, broken_blocks, flawed_blocks, ignored_parts } =
-            CaFile::read(path)?;
-        Ok(Self {
-            broken_blocks,
-            flawed_blocks,
-            ignored_parts,
-            ..Self::from_parsable(certificates.into_iter())
-        })
+        let (certificates, skipped) = read_ca_file(path)?;
+        Ok(Self { skipped, ..Self::from_parsable(certificates.into_iter()) })
     }
 
     /// Creates a trusted set from the certificates, skipping duplicates and any that cannot be parsed.
@@ -134,42 +122,28 @@ impl Roots {
     }
 }
 
-/// The content of a CA file. [`Roots`] describes the counters.
-#[derive(Default)]
-pub(crate) struct CaFile {
-    pub(crate) certificates: Vec<CertificateDer<'static>>,
-    broken_blocks: usize,
-    flawed_blocks: usize,
-    ignored_parts: usize,
+/// Returns the certificates in a CA file.
+///
+/// # Errors
+/// The file cannot be read, or a `CERTIFICATE` block does not hold a certificate.
+pub fn trusted_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
+    Ok(read_ca_file(path)?.0)
 }
 
-impl CaFile {
-    /// Reads the certificates, whatever their PEM labels are, and ignores other objects. As in etcd, one unparsable
-    /// certificate fails the whole file. Unlike etcd, tolerates small flaws in a plain `CERTIFICATE` block, because
-    /// files that work with a released etched must keep working.
-    pub(crate) fn read(path: &Path) -> Result<Self, Error> {
-        let text = files::read(path)?;
-        let mut file = Self::default();
-        for block in pem::blocks(&text) {
-            let is_plain = block.label == pem::CERTIFICATE && !block.has_headers;
-            match &block.content {
-                Some(der) if (block.is_strict || is_plain) && Fields::parse(der).is_ok() => {
-                    file.certificates.push(der.clone().into());
-                    file.flawed_blocks += usize::from(!block.is_strict);
-                }
-                _ if !block.is_strict => {
-                    file.broken_blocks += usize::from(block.may_be_certificate())
-                }
-                _ if is_plain => {
-                    let reason = Error::Malformed.to_string();
-                    return Err(Error::Content { path: path.to_owned(), reason });
-                }
-                _ => {}
-            }
-        }
-        file.ignored_parts = pem::count_parts(&text) - file.certificates.len();
-        Ok(file)
+/// As in etcd, a certificate counts whatever its label is, and an unparsable one fails the whole file. Other objects
+/// are skipped, whereas etcd fails.
+fn read_ca_file(path: &Path) -> Result<(Vec<CertificateDer<'static>>, Vec<Skipped>), Error> {
+    const NO_CERTIFICATE: &str = "the block is not a plain certificate";
+    let text = files::read(path)?;
+    let pem = Pem::parse(&text);
+    let is_other = |block: &Block<'_>| Fields::parse(&block.content).is_err();
+    let is_plain = |block: &&Block<'_>| block.label == pem::CERTIFICATE && !block.has_headers;
+    if let Some(block) = pem.blocks.iter().filter(is_plain).find(|block| is_other(block)) {
+        let reason = format!("{}: {}", Error::Malformed, block.skipped(NO_CERTIFICATE));
+        return Err(Error::Content { path: path.to_owned(), reason });
     }
+    let Pem { blocks, skipped } = pem.select(|block| is_other(block).then_some(NO_CERTIFICATE));
+    Ok((blocks.into_iter().map(|block| block.content.into()).collect(), skipped))
 }
 
 /// Returns whether a trusted certificate is a CA. Fails if the certificate can be used neither as a CA nor as a leaf.

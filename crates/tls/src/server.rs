@@ -1,8 +1,7 @@
 //! The server side: builds the configuration for each handshake from the current certificate files.
 
 use std::net::IpAddr;
-use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use rustls::crypto::CryptoProvider;
@@ -14,9 +13,9 @@ use rustls::{NamedGroup, ServerConfig, SupportedProtocolVersion};
 use crate::chain::Purpose;
 use crate::credentials::{Credentials, Expected};
 use crate::expiry::{CallerCertificates, Expiry, Presence, Report};
-use crate::reloadable::Reloadable;
-use crate::revoked::RevocationList;
-use crate::verifier::{AllowedNames, ClientVerifier, Revocation};
+use crate::reloadable::locked;
+use crate::revocation::{Connections, Revoked};
+use crate::verifier::{AllowedNames, ClientVerifier};
 use crate::{Error, FileThread, Hello, TlsInfo, files, hello, suites};
 
 /// The certificate and TLS settings for accepting connections.
@@ -27,13 +26,13 @@ pub struct Server {
     versions: Vec<&'static SupportedProtocolVersion>,
     current: Mutex<FileThread<LoadedConfig>>,
     callers: Mutex<CallerCertificates>,
+    connections: Connections,
 }
 
 /// The state that was last loaded from the files.
 #[derive(Clone)]
 struct LoadedConfig {
     credentials: Credentials,
-    revoked: Option<Reloadable<Option<Arc<RevocationList>>>>,
     config: Arc<ServerConfig>,
     /// Whether the configuration must be rebuilt from the files.
     is_outdated: bool,
@@ -42,15 +41,9 @@ struct LoadedConfig {
 }
 
 impl LoadedConfig {
-    fn refresh(&mut self, crl_file: Option<&Path>) {
+    fn refresh(&mut self) {
         self.checked_at = Some(Instant::now());
         self.is_outdated |= self.credentials.refresh();
-        if let (Some(path), Some(revoked)) = (crl_file, &mut self.revoked)
-            && revoked.refresh(|| load_crl(path))
-        {
-            self.is_outdated = true;
-            log_ignored(revoked, path);
-        }
     }
 }
 
@@ -86,12 +79,11 @@ impl Server {
         let trusted = info.trusted_ca_file.as_deref();
         let credentials = Credentials::new(&info, pair, trusted, Purpose::Server, &provider)?;
         credentials.log_faults();
-        let revoked = info.crl_file.as_deref().map(load_initial_crl);
-        let config = build(&info, &provider, &versions, (&credentials, revoked.as_ref()), None)?;
-        let loaded =
-            LoadedConfig { credentials, revoked, config, is_outdated: false, checked_at: None };
+        let connections = credentials.connections();
+        let config = build(&info, &provider, &versions, &credentials, None)?;
+        let loaded = LoadedConfig { credentials, config, is_outdated: false, checked_at: None };
         let current = Mutex::new(FileThread::new("tls-files", loaded));
-        Ok(Self { info, provider, versions, current, callers: Mutex::default() })
+        Ok(Self { info, provider, versions, current, callers: Mutex::default(), connections })
     }
 
     /// Adds the requirements in `expected` to the checks for renewed certificate files.
@@ -105,11 +97,9 @@ impl Server {
     /// if a file has changed.
     pub fn config(&self) -> Arc<ServerConfig> {
         let mut thread = locked(&self.current);
-        let crl_file = self.info.crl_file.clone();
-        let current = thread.update(move |loaded| loaded.refresh(crl_file.as_deref()));
+        let current = thread.update(LoadedConfig::refresh);
         if std::mem::take(&mut current.is_outdated) {
-            let parts = (&current.credentials, current.revoked.as_ref());
-            match build(&self.info, &self.provider, &self.versions, parts, None) {
+            match build(&self.info, &self.provider, &self.versions, &current.credentials, None) {
                 Ok(config) => current.config = config,
                 Err(error) => tracing::error!(%error, "failed to use reloaded TLS files"),
             }
@@ -147,8 +137,7 @@ impl Server {
         };
         suites::follow_client_preference(&mut provider, groups);
         let current = &locked(&self.current).value;
-        let parts = (&current.credentials, current.revoked.as_ref());
-        build(&self.info, &Arc::new(provider), &self.versions, parts, hello)
+        build(&self.info, &Arc::new(provider), &self.versions, &current.credentials, hello)
     }
 
     /// Returns the earliest expiry in the server's certificate chain, in seconds since the Unix epoch.
@@ -163,14 +152,17 @@ impl Server {
             .unwrap_or_default()
     }
 
+    /// Returns a future that completes when the CRL revokes a certificate in `chain`, which a client has sent. The CRL
+    /// is reloaded only by handshakes, [`Self::config`] and [`Self::report`].
+    pub fn until_revoked(&self, chain: &[CertificateDer<'_>]) -> Revoked {
+        self.connections.watch(chain)
+    }
+
     /// Reads changed files, and returns the state of the certificates.
     pub fn report(&self) -> Report {
         self.config();
         let callers = locked(&self.callers).near_expiry();
-        let current = &locked(&self.current).value;
-        let mut report = Report { callers, ..current.credentials.report() };
-        report.has_refused_files |= current.revoked.as_ref().is_some_and(Reloadable::has_failed);
-        report
+        Report { callers, ..locked(&self.current).value.credentials.report() }
     }
 
     /// Returns the settings that the server was created with.
@@ -179,38 +171,11 @@ impl Server {
     }
 }
 
-/// Locks `value`, ignoring poisoning. Values are only replaced whole, so a panic cannot leave one half updated.
-pub(crate) fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
-    value.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Loads the CRL at startup. If the CRL is unreadable, the server still starts, but rejects every client certificate
-/// until the CRL can be read.
-fn load_initial_crl(path: &Path) -> Reloadable<Option<Arc<RevocationList>>> {
-    let loaded = Reloadable::new(&[path], || load_crl(path));
-    loaded.inspect(|revoked| log_ignored(revoked, path)).unwrap_or_else(|error| {
-        tracing::error!(%error, "no CRL: every client certificate is refused until it is there");
-        Reloadable::with_initial_value(None, &[path])
-    })
-}
-
-fn log_ignored(revoked: &Reloadable<Option<Arc<RevocationList>>>, path: &Path) {
-    if let Some(list) = revoked.value() {
-        list.log_ignored(path);
-    }
-}
-
-fn load_crl(path: &Path) -> Result<Option<Arc<RevocationList>>, Error> {
-    Ok(Some(Arc::new(RevocationList::load(path)?)))
-}
-
-type Parts<'a> = (&'a Credentials, Option<&'a Reloadable<Option<Arc<RevocationList>>>>);
-
 fn build(
     info: &TlsInfo,
     provider: &Arc<CryptoProvider>,
     versions: &[&'static SupportedProtocolVersion],
-    (credentials, revoked): Parts<'_>,
+    credentials: &Credentials,
     hello: Option<&Arc<Hello>>,
 ) -> Result<Arc<ServerConfig>, Error> {
     let builder = ServerConfig::builder_with_provider(Arc::clone(provider))
@@ -219,11 +184,7 @@ fn build(
         if info.requires_client_cert() {
             Arc::new(ClientVerifier {
                 roots: credentials.roots().cloned().unwrap_or_default(),
-                revocation: match revoked.map(Reloadable::value) {
-                    None => Revocation::Unchecked,
-                    Some(None) => Revocation::Unknown,
-                    Some(Some(list)) => Revocation::Listed(Arc::clone(list)),
-                },
+                revocation: credentials.revocation(),
                 allowed: AllowedNames::new(info),
                 algorithms: provider.signature_verification_algorithms,
                 hello: hello.cloned(),

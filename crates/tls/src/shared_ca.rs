@@ -4,7 +4,7 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::parse_x509_certificate;
 
 use crate::TlsInfo;
-use crate::roots::CaFile;
+use crate::roots::trusted_certificates;
 
 /// Returns the subject of a client CA that the peer port also trusts, or that a peer CA has issued.
 ///
@@ -13,8 +13,7 @@ pub fn shared_ca(client: &TlsInfo, peer: &TlsInfo) -> Option<String> {
     if !peer.allowed_cn.is_empty() || !peer.allowed_hostname.is_empty() {
         return None;
     }
-    let read =
-        |info: &TlsInfo| Some(CaFile::read(info.trusted_ca_file.as_ref()?).ok()?.certificates);
+    let read = |info: &TlsInfo| trusted_certificates(info.trusted_ca_file.as_ref()?).ok();
     let client_cas = read(client)?;
     let peer_cas = read(peer)?;
     let peer_cas: Vec<_> = peer_cas.iter().filter_map(|der| parse(der)).collect();

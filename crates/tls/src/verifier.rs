@@ -15,9 +15,8 @@ use rustls::{
 
 use crate::chain::{self, Purpose};
 use crate::go_errors::{bad_certificate, to_rustls_error};
-use crate::revoked::{self, RevocationList};
+use crate::revocation::Revocation;
 use crate::roots::Roots;
-use crate::x509::certificate::Fields;
 use crate::{Hello, Identity, TlsInfo, handshake};
 
 /// Verifies client certificates against the CAs, CRL and allowed names that were current when it was built.
@@ -53,56 +52,10 @@ impl AllowedNames {
             self.common_names.is_empty() || self.common_names.contains(&identity.common_name);
         let is_host_allowed = self.hostnames.is_empty()
             || self.hostnames.iter().any(|host| identity.matches_host(host));
-        if is_name_allowed && is_host_allowed { Ok(()) } else { Err(NotAllowed::Name.into()) }
-    }
-}
-
-/// The state of the revocation list.
-#[derive(Debug, Clone)]
-pub(crate) enum Revocation {
-    /// No CRL is configured.
-    Unchecked,
-    /// The certificates on this list are revoked.
-    Listed(Arc<RevocationList>),
-    /// A CRL is configured but has never been readable, so any certificate might be revoked.
-    Unknown,
-}
-
-/// Why a client with a valid certificate is rejected, with etcd's messages.
-#[derive(Debug, thiserror::Error)]
-enum NotAllowed {
-    #[error("client certificate authentication failed")]
-    Name,
-    #[error("transport: certificate serial {0} revoked")]
-    Revoked(String),
-    #[error("the certificate revocation list cannot be read")]
-    UnreadableCrl,
-}
-
-impl From<NotAllowed> for RustlsError {
-    fn from(reason: NotAllowed) -> Self {
-        bad_certificate(reason.to_string())
-    }
-}
-
-impl ClientVerifier {
-    /// Checks every certificate that the client sent against the CRL, as etcd does.
-    fn check_revoked(&self, sent: &[&CertificateDer<'_>]) -> Result<(), NotAllowed> {
-        let list = match &self.revocation {
-            Revocation::Unchecked => return Ok(()),
-            Revocation::Unknown => return Err(NotAllowed::UnreadableCrl),
-            Revocation::Listed(list) => list,
-        };
-        for der in sent {
-            // A certificate that cannot be parsed might be revoked, so it is refused.
-            let serial = Fields::parse(der).map_err(|_| NotAllowed::UnreadableCrl)?.serial;
-            if list.contains(serial) {
-                let serial = revoked::trim_leading_zeros(serial);
-                let digits = serial.iter().map(|byte| format!("{byte:02x}"));
-                return Err(NotAllowed::Revoked(digits.collect()));
-            }
+        if is_name_allowed && is_host_allowed {
+            return Ok(());
         }
-        Ok(())
+        Err(bad_certificate("client certificate authentication failed".to_owned()))
     }
 }
 
@@ -120,8 +73,7 @@ impl ClientCertVerifier for ClientVerifier {
         chain::verify(&self.roots, leaf, intermediates, Purpose::Client, self.algorithms.all, now)
             .map_err(|reason| to_rustls_error(reason, now))?;
         self.allowed.check(leaf)?;
-        let sent: Vec<_> = std::iter::once(leaf).chain(intermediates).collect();
-        self.check_revoked(&sent)?;
+        self.revocation.check(leaf, intermediates)?;
         Ok(ClientCertVerified::assertion())
     }
 

@@ -1,8 +1,8 @@
 //! S3 configuration. As in the AWS tools, environment variables take precedence, then the profile, then the instance
 //! role.
 
+use object_store::ClientOptions;
 use object_store::aws::AmazonS3Builder;
-use object_store::{Certificate, ClientOptions};
 use url::Url;
 
 use super::profile::read_profile;
@@ -48,13 +48,10 @@ pub(super) fn s3(
     let mut options = ClientOptions::new();
     let mut hint = "";
     if let Some(path) = env.get("AWS_CA_BUNDLE") {
-        let bundle_error =
-            |reason: &dyn std::fmt::Display| format!("AWS_CA_BUNDLE: {path}: {reason}");
-        let text = std::fs::read(path).map_err(|error| bundle_error(&error))?;
-        let certificates = Certificate::from_pem_bundle(&text).ok().filter(|all| !all.is_empty());
-        let certificates =
-            certificates.ok_or_else(|| bundle_error(&"the file contains no certificate"))?;
-        options = certificates.into_iter().fold(options, ClientOptions::with_root_certificate);
+        let certificates = etched_tls::trusted_certificates(path.as_ref());
+        if certificates.map_err(|error| format!("AWS_CA_BUNDLE: {error}"))?.is_empty() {
+            return Err(format!("AWS_CA_BUNDLE: {path}: the file contains no certificate"));
+        }
     }
     let endpoints = S3_ENDPOINTS.map(|name| env.remove_entry(name));
     if let Some((name, value)) = endpoints.into_iter().flatten().next() {

@@ -2,7 +2,7 @@
 //!
 //! The `object_store` client rejects a server certificate that is marked as a CA, as `openssl req -x509` produces, and
 //! its verifier cannot be replaced. A second client therefore trusts only the user's CA bundle, using Go's verification
-//! rules.
+//! rules. Both clients get their CAs from the PEM reader of `etched-tls`.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +14,7 @@ use object_store::client::{
     HttpClient, HttpConnector as _, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
     ReqwestConnector,
 };
-use object_store::{ClientConfigKey as Key, ClientOptions};
+use object_store::{Certificate, ClientConfigKey as Key, ClientOptions};
 use reqwest::{NoProxy, Proxy};
 
 use crate::error::causes;
@@ -36,14 +36,19 @@ impl Clients {
         options: &ClientOptions,
         bundle: Option<PathBuf>,
     ) -> object_store::Result<Self> {
-        let connect = |options: &ClientOptions| ReqwestConnector::default().connect(options);
-        // Creating the default client fails if the system has no CA certificates, although an object store without TLS
-        // does not need any.
-        let default_client = connect(options);
+        let uses_system = options
+            .get_config_value(&Key::NoSystemCertificates)
+            .is_none_or(|value| value.eq_ignore_ascii_case("false"));
+        let roots = etched_tls::trust_anchors(bundle.as_deref(), uses_system);
+        // macOS keeps its CAs in the keychain, which only the library can ask.
+        let uses_keychain = uses_system && cfg!(target_os = "macos");
+        let mut with_roots = options.clone().with_no_system_certificates(!uses_keychain);
+        for der in &roots {
+            with_roots = with_roots.with_root_certificate(Certificate::from_der(der)?);
+        }
         Ok(Self {
-            has_system_roots: default_client.is_ok(),
-            default_client: default_client
-                .or_else(|_| connect(&options.clone().with_no_system_certificates(true)))?,
+            has_system_roots: uses_keychain || !roots.is_empty(),
+            default_client: ReqwestConnector::default().connect(&with_roots)?,
             options: options.clone(),
             bundle,
             for_bundle: OnceLock::new(),

@@ -156,6 +156,18 @@ fn client_tls(args: &ParsedArguments) -> Result<Option<TlsInfo>, StartError> {
         let years = args.get(&VALIDITY);
         info = Some(self_signed(&directory, &[host], years).map_err(StartError::line)?);
     }
+    if args.path(&CA).is_some() && info.as_ref().is_none_or(TlsInfo::is_empty) {
+        return Err(StartError::line(
+            "--trusted-ca-file has no effect without TLS, so every client would be admitted: add --cert-file and \
+             --key-file",
+        ));
+    }
+    if args.path(&CRL_FILE).is_some() && args.path(&CA).is_none() {
+        return Err(StartError::line(
+            "--client-crl-file has no effect without client certificates, so every client would be admitted: add \
+             --trusted-ca-file",
+        ));
+    }
     let Some(mut info) = info else { return Ok(None) };
     info.crl_file = args.path(&CRL_FILE);
     info.cipher_suites = args.get(&CIPHER_SUITES);

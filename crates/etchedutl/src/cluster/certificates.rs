@@ -10,7 +10,7 @@ use rcgen::{
     Issuer, KeyPair, KeyUsagePurpose, PublicKeyData as _, SerialNumber,
 };
 use time::{Duration, OffsetDateTime};
-use x509_parser::pem::parse_x509_pem;
+use x509_parser::parse_x509_certificate;
 
 use super::files::{self, PUBLIC_MODE, SECRET_MODE, failure};
 use crate::Failure;
@@ -41,8 +41,9 @@ impl CertPaths {
     }
 
     fn read_key(&self) -> Result<KeyPair, Failure> {
-        KeyPair::from_pem(&files::read(&self.key)?)
-            .map_err(|_| failure(&self.key, "not a private key in PEM format"))
+        etched_tls::key_from_pem(files::read(&self.key)?.as_bytes())
+            .and_then(|der| KeyPair::try_from(der).ok())
+            .ok_or_else(|| failure(&self.key, "not a private key in PEM format"))
     }
 
     /// Loads the key, or generates it if it does not exist.
@@ -70,8 +71,8 @@ pub(super) struct CertInfo {
 impl CertInfo {
     pub(super) fn read(path: &Path) -> Result<Self, Failure> {
         let parse = |text: String| {
-            let (_, block) = parse_x509_pem(text.as_bytes()).ok()?;
-            let parsed = block.parse_x509().ok()?;
+            let der = etched_tls::certificate_from_pem(text.as_bytes())?;
+            let (_, parsed) = parse_x509_certificate(&der).ok()?;
             let name = parsed.subject().iter_common_name().find_map(|name| name.as_str().ok());
             Some(Self {
                 expiry: Timestamp::from_second(parsed.validity().not_after.timestamp()).ok()?,

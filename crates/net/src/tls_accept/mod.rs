@@ -22,7 +22,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etched_tls::{Hello, Identity};
+use etched_tls::{Hello, Identity, Revoked};
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite, Interest};
 use tokio::net::{TcpStream, UnixStream};
@@ -75,6 +75,8 @@ pub struct TlsClient<S> {
     /// The common name of the client's certificate, if `client_cert_auth` is set. If only a CA file is configured, the
     /// server still asks for a certificate, but ignores its common name, as in etcd.
     pub common_name: Option<String>,
+    /// Completes when the CRL revokes the client's certificate. The caller must then drop the stream.
+    pub revoked: Revoked,
     _confirmation: Option<Confirmation>,
     _presence: Option<etched_tls::Presence>,
 }
@@ -153,7 +155,9 @@ impl TlsAcceptor {
             handshake = long_replies.wait_for(Box::pin(handshake.run(Stage::LongReply))).await??;
         }
         let stream = Box::pin(handshake.into_stream()).await?;
-        let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        let revoked = tls.until_revoked(chain);
+        let leaf = chain.first();
         let identified = match leaf {
             None => None,
             Some(leaf) => Some(self.identify(leaf, remote).await?),
@@ -165,6 +169,7 @@ impl TlsAcceptor {
         Ok(TlsClient {
             stream,
             common_name: common_name.filter(|_| uses_cert_auth),
+            revoked,
             _confirmation: confirmation.flatten(),
             _presence: presence,
         })

@@ -104,6 +104,12 @@ impl Listener {
         let http2 = self.http2;
         let only_metrics = self.only_metrics;
         let shared = Shared { proxy, http2, secure, only_metrics };
+        if let Some(acceptor) = &self.tls_acceptor
+            && acceptor.tls().info().crl_file.is_some()
+            && !only_metrics
+        {
+            tokio::task::spawn_local(reload_crl(acceptor.clone()));
+        }
         let dispatch = |(stream, remote)| {
             let shared = shared.clone();
             let tls_acceptor = self.tls_acceptor.clone();
@@ -115,6 +121,15 @@ impl Listener {
             });
         };
         accept_loop(async || self.tcp.accept().await, dispatch).await
+    }
+}
+
+/// Reloads the TLS files even when nobody connects, so that a revocation ends open connections.
+async fn reload_crl(acceptor: TlsAcceptor) {
+    const INTERVAL: Duration = Duration::from_secs(2);
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        acceptor.tls().config();
     }
 }
 
@@ -161,7 +176,11 @@ async fn handshake_and_serve(
     match tls_acceptor {
         None => serve_connection(shared, stream, remote).await,
         Some(tls_acceptor) => match tls_acceptor.accept(stream, Some(remote)).await {
-            Some(client) => Box::pin(serve_connection(shared, client.stream, remote)).await,
+            Some(client) => tokio::select! {
+                biased;
+                () = client.revoked => Ok(()),
+                result = Box::pin(serve_connection(shared, client.stream, remote)) => result,
+            },
             None => Ok(()),
         },
     }

@@ -30,8 +30,12 @@ pub(crate) fn read_only_dialer(config: &Config) -> Result<Dialer, etched_tls::Er
 }
 
 fn dialer(config: &Config, client: Arc<etched_tls::Client>) -> Dialer {
-    let current_config = Arc::new(move || client.config().map_err(io::Error::other));
-    let tls = ClientTls { config: current_config, reason: etched_tls::describe_error };
+    let watcher = Arc::clone(&client);
+    let tls = ClientTls {
+        config: Arc::new(move || client.config().map_err(io::Error::other)),
+        until_revoked: Arc::new(move |chain| Box::pin(watcher.until_revoked(chain))),
+        reason: etched_tls::describe_error,
+    };
     let timeout = config.election_timeout + Duration::from_secs(1);
     Dialer::new(timeout, Some(tls)).with_local_address(local_address(config))
 }

@@ -1,7 +1,7 @@
 //! The thread that monitors the certificates, even when there are no new connections.
 //!
-//! It reloads changed files, so that a bad renewal is logged immediately. It also renews generated certificates, and
-//! warns once a day about any other certificate that expires soon.
+//! It reloads changed files, so that a bad renewal is logged immediately and a revocation ends open connections. It
+//! also renews generated certificates, and warns once a day about any other certificate that expires soon.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{self, RecvTimeoutError};

@@ -4,6 +4,7 @@ mod expiry;
 mod forms;
 mod hello;
 mod renewals;
+mod revocations;
 mod x509_v1;
 
 use std::path::{Path, PathBuf};

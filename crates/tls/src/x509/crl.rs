@@ -1,15 +1,15 @@
-//! Extracts the serial numbers from a revocation list that Go accepts but x509-parser rejects, such as one whose dates
-//! have an offset from UTC.
+//! Extracts the serial numbers from a revocation list.
 
 use super::der::{INTEGER, Reader, SEQUENCE, constructed};
 use super::rejection::{Malformed, require};
 use super::time;
 
-/// Returns the revoked serial numbers, and the number of bytes after the list.
-pub(crate) fn serials(der: &[u8]) -> Result<(Vec<&[u8]>, usize), Malformed> {
+/// Returns the revoked serial numbers, and the bytes after the list.
+pub(crate) fn serials(der: &[u8]) -> Result<(Vec<&[u8]>, &[u8]), Malformed> {
     let mut input = Reader(der);
     let mut fields = input.nested(SEQUENCE)?.nested(SEQUENCE)?;
-    let _version = fields.integer(INTEGER)?;
+    // A list of version 1 has no version field.
+    let _version = fields.optional(INTEGER)?;
     let _algorithm = fields.element(SEQUENCE)?;
     let _issuer = fields.element(SEQUENCE)?;
     let _this_update = time::read(&mut fields)?;
@@ -25,5 +25,5 @@ pub(crate) fn serials(der: &[u8]) -> Result<(Vec<&[u8]>, usize), Malformed> {
         serials.push(entry.big_integer(INTEGER)?);
         time::read(&mut entry)?;
     }
-    Ok((serials, input.0.len()))
+    Ok((serials, input.0))
 }

@@ -48,6 +48,7 @@ async fn dials_use_the_current_tls_config() {
     let mut one = Member::start_with(1, |config| {
         config.dialer.tls = Some(crate::ClientTls {
             config: Arc::new(move || Ok(Arc::clone(&now.lock()))),
+            until_revoked: Arc::new(|_| Box::pin(std::future::pending())),
             reason: ToString::to_string,
         });
     })
