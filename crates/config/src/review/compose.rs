@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 
 use etched_cli::go_values::io_reason;
 
-use super::invocation::{Invocation, base_name, is_server};
+use super::invocation::Invocation;
+use super::words::{base_name, is_server};
 use super::{variables, words};
 use crate::environment::{self, Environment};
 use crate::yaml::Node;

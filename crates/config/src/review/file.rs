@@ -5,7 +5,8 @@
 
 use std::path::Path;
 
-use super::invocation::{Invocation, is_server};
+use super::invocation::Invocation;
+use super::words::is_server;
 use super::{compose, unit, variables, words};
 use crate::environment::Environment;
 use crate::flags::{self, old};
@@ -22,10 +23,18 @@ pub(super) fn read(path: &Path) -> Result<Vec<Invocation>, String> {
         (_, Ok(root)) if root.get("kind").is_some() => pod(&root),
         _ if unit::is_unit(&text) => unit::read(path, &text),
         (_, Ok(Node::Map(keys))) if keys.keys().any(|key| is_config_key(key)) => config_file(path),
+        _ if let Some(environment) = among_other_lines(&text) => from_variables(environment),
         (_, Ok(_)) => Err(UNKNOWN.to_owned()),
         (_, Err(reason)) => Err(format!("{UNKNOWN} (as YAML: {reason})")),
     };
     Ok(vec![found?])
+}
+
+/// Parses an environment file that has other lines too. Any text would pass, so it needs a variable or a section line.
+fn among_other_lines(text: &str) -> Option<Environment> {
+    let is_section = |line: &str| line.starts_with('[') && line.ends_with(']');
+    let has_section = text.lines().map(str::trim).any(is_section);
+    variables::parse_like_systemd(text).filter(|variables| has_section || !variables.is_empty())
 }
 
 fn is_config_key(key: &str) -> bool {

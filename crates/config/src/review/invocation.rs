@@ -2,7 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{variables, words};
+use super::variables;
+use super::words::{self, base_name, is_server};
 use crate::environment::Environment;
 
 #[derive(Debug, Default, PartialEq)]
@@ -17,15 +18,6 @@ pub(super) struct Invocation {
     /// For a Compose service, the host directories that are mounted into its container. All other paths in the
     /// container do not exist on the host.
     pub(super) mounts: Option<Vec<PathBuf>>,
-}
-
-/// The last component of a path.
-pub(super) fn base_name(word: &str) -> &str {
-    word.rsplit('/').next().unwrap_or(word)
-}
-
-pub(super) fn is_server(word: &str) -> bool {
-    matches!(base_name(word), "etcd" | "etched")
 }
 
 impl Invocation {

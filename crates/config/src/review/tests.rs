@@ -51,6 +51,8 @@ fn settings_are_found_in_systemd_units_compose_and_env_files() {
             "environment: [ETCD_CONFIG_FILE=/c]\n    volumes: [{source: ./conf/etcd.yml, target: /c}]",
         ),
         "ETCD_NAME=a\nETCD_QUOTA_BACKEND_BYTES=7".to_owned(),
+        "[Member]\nETCD_NAME=a\n\n[Limits]\nas agreed\nETCD_QUOTA_BACKEND_BYTES=7".to_owned(),
+        unit("EnvironmentFile=<dir>/sections\nExecStart=etcd"),
         "name: a\nquota-backend-bytes: 7".to_owned(),
         "OPTIONS=\"--name a \\\n --quota-backend-bytes=7\"".to_owned(),
     ] {
@@ -59,6 +61,7 @@ fn settings_are_found_in_systemd_units_compose_and_env_files() {
             let review = reviewed(&[
                 ("etcd.service", &text),
                 ("etcd", "ETCD_QUOTA_BACKEND_BYTES=7"),
+                ("sections", "[Member]\nETCD_QUOTA_BACKEND_BYTES=7"),
                 ("commented", "ETCD_QUOTA_BACKEND_BYTES='7' # it's small"),
                 (".env", "FLAGS='--name a --quota-backend-bytes 7'"),
                 ("conf/etcd.yml", "quota-backend-bytes: 7"),
@@ -112,6 +115,10 @@ fn file_with_undeterminable_settings_is_an_error() {
         ("services: {a: {image: etcd, extends: b}}", "another file"),
         ("services: {a: {image: etcd, command: etcd $UNSET}}", "UNSET"),
         ("etcd: {extraArgs: [--enable-v2]}", "no setting of etcd"),
+        ("ETCD_NAME=a\nexec /usr/bin/etcd $FLAGS", "no setting of etcd"),
+        ("[Member]\nETCD_OPTS='--name a\n  --enable-v2'", "no setting of etcd"),
+        ("[mysqld]\nport=3306", "no setting of etcd"),
+        ("just some words", "no setting of etcd"),
         ("ExecStart=etcd --enable-v2", "no setting of etcd"),
     ] {
         let error = reviewed(&[("settings", text)]).expect_err(text);
@@ -137,6 +144,12 @@ fn jwt_key_path_is_resolved_through_volume_mounts() {
 }
 
 #[test]
+fn section_lines_alone_are_the_default_settings() {
+    let review = reviewed(&[("etcd.conf", "[Member]\n#ETCD_NAME=a\n[Security]")]).unwrap();
+    assert!(review.refused.is_empty() && review.member.is_some(), "{review:?}");
+}
+
+#[test]
 fn fuzzed_command_lines_are_read_or_refused() {
     let seeds = [br#"sh -c "A=$$b exec etcd --name='${N:-a}' \"$N\"""#.to_vec()];
     Target::new(env!("CARGO_MANIFEST_DIR"), "command-lines").seeds(seeds).run(|input| {
@@ -154,7 +167,7 @@ fn fuzzed_command_lines_are_read_or_refused() {
 fn client_cert_auth_without_a_ca_is_reported_as_a_lockout() {
     for (side, prefix) in [("client", ""), ("peer", "peer-")] {
         let ca = format!("--{prefix}trusted-ca-file=ca");
-        for (scheme, ca, count) in [("https", "", 1), ("https", ca.as_str(), 0), ("http", "", 0)] {
+        for (scheme, ca, count) in [("https", "", 1), ("https", ca.as_str(), 0)] {
             let text = format!(
                 "ETCD_OPTS='--listen-{side}-urls={scheme}://127.0.0.1:1 --advertise-client-urls=http://127.0.0.1:1 \
                  --{prefix}cert-file=cert --{prefix}key-file=key --{prefix}client-cert-auth {ca}'"

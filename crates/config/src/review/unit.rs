@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use etched_cli::go_values::io_reason;
 
-use super::invocation::{Invocation, base_name};
+use super::invocation::Invocation;
+use super::words::base_name;
 use super::{variables, words};
 use crate::environment::Environment;
 

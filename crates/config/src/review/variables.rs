@@ -5,7 +5,7 @@ use std::path::Path;
 
 use etched_cli::go_values::io_reason;
 
-use super::words;
+use super::words::{self, is_server};
 use crate::environment::Environment;
 use crate::yaml;
 
@@ -32,6 +32,20 @@ pub(super) fn join_lines(text: &str, separator: &str) -> String {
 
 /// Parses lines such as `ETCD_NAME="a"`. Returns `None` if any line is not an assignment.
 pub(super) fn parse(text: &str) -> Option<Environment> {
+    parse_lines(text, |_| false)
+}
+
+/// Like [`parse`], but skips lines without `=`, such as `[Member]`, as systemd does. A line with a command or a flag is
+/// not skipped: it belongs to a script or to a value of several lines, whose settings would remain unchecked.
+pub(super) fn parse_like_systemd(text: &str) -> Option<Environment> {
+    parse_lines(text, |line| {
+        let first_word = line.trim_start_matches("exec ").split(' ').next().unwrap_or_default();
+        let has_flag = line.split(' ').any(|word| word.starts_with("--"));
+        !(line.contains('=') || has_flag || is_server(first_word))
+    })
+}
+
+fn parse_lines(text: &str, is_skipped: fn(&str) -> bool) -> Option<Environment> {
     let variable = |line: &str| {
         let (name, value) = line.trim_start_matches("export ").split_once('=')?;
         let name = name.trim();
@@ -43,36 +57,38 @@ pub(super) fn parse(text: &str) -> Option<Environment> {
     join_lines(text, "")
         .lines()
         .map(str::trim)
-        .filter(|line| !line.is_empty())
+        .filter(|line| !line.is_empty() && !is_skipped(line))
         .map(variable)
         .collect()
 }
 
 /// Reads an environment file that another file refers to. An optional file may be missing, but not unreadable.
 pub(super) fn load(path: &Path, is_optional: bool) -> Result<Environment, String> {
-    load_lines(path, is_optional, |line| line)
+    load_with(path, is_optional, parse_like_systemd)
 }
 
 /// Like [`load`], but for Compose, which unlike systemd allows a comment after a value.
 pub(super) fn load_commented(path: &Path, is_optional: bool) -> Result<Environment, String> {
-    load_lines(path, is_optional, |line| {
+    fn without_comment(line: &str) -> &str {
         let is_unquoted = |at: &usize| {
             ['"', '\''].iter().all(|quote| line[..*at].matches(*quote).count().is_multiple_of(2))
         };
         line.match_indices(" #").map(|(at, _)| at).find(is_unquoted).map_or(line, |at| &line[..at])
+    }
+    load_with(path, is_optional, |text| {
+        parse(&text.lines().map(without_comment).collect::<Vec<_>>().join("\n"))
     })
 }
 
-fn load_lines(
+fn load_with(
     path: &Path,
     is_optional: bool,
-    trim: fn(&str) -> &str,
+    parse: fn(&str) -> Option<Environment>,
 ) -> Result<Environment, String> {
     if is_optional && matches!(path.try_exists(), Ok(false)) {
         return Ok(Environment::new());
     }
     read_text(path)
-        .map(|text| text.lines().map(trim).collect::<Vec<_>>().join("\n"))
         .and_then(|text| parse(&text).ok_or_else(|| "a line is not NAME=value".to_owned()))
         .map_err(|reason| format!("{}: {reason}", path.display()))
 }

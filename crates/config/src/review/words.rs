@@ -3,6 +3,15 @@
 /// Maximum length of a substitution result. The limit is needed because variables can refer to each other.
 const BYTES_MAX: usize = 1 << 20;
 
+/// The last component of a path.
+pub(super) fn base_name(word: &str) -> &str {
+    word.rsplit('/').next().unwrap_or(word)
+}
+
+pub(super) fn is_server(word: &str) -> bool {
+    matches!(base_name(word), "etcd" | "etched")
+}
+
 /// Splits at white space outside of quotes, and removes quotes and escapes.
 pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
     let mut words = Vec::new();
