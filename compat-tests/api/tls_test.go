@@ -334,7 +334,7 @@ func TestCertificatesOfMembersAreComparedWithTheirAddress(t *testing.T) {
 	WithNames(t, func(*Names) {
 		files, ca := newFolder(t), root("ca", p256())
 		pair := files.serverPair(ca.sign("server", p256()))
-		flags := append(pair, "--trusted-ca-file="+files.authorities(ca), "--listen-peer-urls=https://<peer>")
+		flags := []string{"--listen-peer-urls=https://<peer>"}
 		for _, flag := range pair {
 			flags = append(flags, "--peer-"+strings.TrimPrefix(flag, "--"))
 		}

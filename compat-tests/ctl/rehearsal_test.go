@@ -130,7 +130,7 @@ func TestRehearsalReportsDifferencesMissingDataAndBadSettings(t *testing.T) {
 		{"ETCD_OPTS='--name a --enable-v2'", "would not start: --enable-v2", 1},
 		{"ETCD_AUTH_TOKEN=jwt,sign-method=RS256,priv-key=" + file, "would not start: --auth-token", 1},
 		{"quota-backend-bytes: 100", "would exceed its quota", 1},
-		{"ETCD_CERT_FILE=" + file + "\nETCD_KEY_FILE=" + file, "would not start: TLS for clients", 1},
+		{"listen-client-urls: https://127.0.0.1:0\nclient-transport-security: {cert-file: " + file + ", key-file: " + file + "}", "would not start: TLS for clients", 1},
 	} {
 		require.NoError(t, os.WriteFile(file, []byte(row.text), 0o600))
 		require.Contains(t, rehearse(t, row.code, snapshot, intact, "--settings", file), row.words)

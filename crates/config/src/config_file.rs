@@ -2,7 +2,8 @@
 //!
 //! A config file replaces all arguments and environment variables. Durations are integers in nanoseconds, and URL lists
 //! are comma-separated strings. `log-outputs`, `cipher-suites` and lists of names are YAML lists. As in etcd, unknown
-//! keys are accepted, but etched logs a warning for them.
+//! keys are accepted, but etched logs a warning for them. [`crate::sources`] refuses those that leave the server
+//! unprotected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,10 +14,13 @@ use tracing::warn;
 
 use crate::flags::old::{self, OldSetting, Successor};
 use crate::flags::{self, Flag, Kind};
-use crate::values::{Value, ValueOrigin, Values, parse_origins, parse_set, parse_urls};
+use crate::values::{StrayKey, Value, ValueOrigin, Values, parse_origins, parse_set, parse_urls};
 use crate::yaml::Node;
 use etched_cli::go_values::{GoDuration, ValueError, io_reason};
 use etched_cli::spelling::nearest;
+
+/// The key for the common names that client certificates may have. It has no flag.
+pub(crate) const CLIENT_NAMES_KEY: &str = "client-transport-security.allowed-cn";
 
 /// An error in the config file that prevents startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,7 +103,8 @@ pub fn load(path: &str) -> Result<Values, ConfigFileError> {
 /// [`ConfigFileError`].
 pub fn read(text: impl AsRef<[u8]>) -> Result<Values, ConfigFileError> {
     let syntax = |reason| ConfigFileError::Syntax { path: String::new(), reason };
-    let mut root = match Node::parse(text.as_ref()).map_err(syntax)? {
+    let (root, discarded) = Node::parse_with_discarded(text.as_ref()).map_err(syntax)?;
+    let mut root = match root {
         Node::Null => Node::Map(BTreeMap::new()),
         root @ Node::Map(_) => root,
         other => return Err(syntax(format!("it holds {} instead of settings", other.kind()))),
@@ -112,9 +117,38 @@ pub fn read(text: impl AsRef<[u8]>) -> Result<Values, ConfigFileError> {
             values.put(flag, value, ValueOrigin::File);
         }
     }
+    if let Some(node) = find(&root, CLIENT_NAMES_KEY)? {
+        values.client_names = list(CLIENT_NAMES_KEY, node)?;
+    }
     take_old_keys(&mut root, &mut values);
     warn_of_unknown_keys(&root, "");
+    collect_keys(&root, &[], &mut values.stray_keys);
+    values.stray_keys.retain(|stray| {
+        // A name that contains a dot does not stand for a section and its key.
+        !known_keys().any(|key| key.split('.').eq(&stray.path))
+    });
+    for node in &discarded {
+        collect_keys(node, &[], &mut values.stray_keys);
+    }
     Ok(values)
+}
+
+fn known_keys() -> impl Iterator<Item = &'static str> {
+    flags::all().filter_map(|flag| flag.yaml).chain([CLIENT_NAMES_KEY])
+}
+
+/// Adds every key below `node` that has a value. `path` leads to `node`.
+fn collect_keys(node: &Node, path: &[String], keys: &mut Vec<StrayKey>) {
+    match (node, node.as_argument()) {
+        (_, Some(text)) => keys.push(StrayKey { path: path.to_vec(), text }),
+        (Node::Map(entries), _) => {
+            for (name, child) in entries {
+                collect_keys(child, &[path, std::slice::from_ref(name)].concat(), keys);
+            }
+        }
+        (Node::List(items), _) => items.iter().for_each(|item| collect_keys(item, path, keys)),
+        _ => {}
+    }
 }
 
 /// Moves the config keys of older etcd releases from the document to `values`.
@@ -137,7 +171,7 @@ fn take_old_keys(root: &mut Node, values: &mut Values) {
 /// Warns about unknown keys in `map`. `section` is the map's own key, or empty at the top level.
 fn warn_of_unknown_keys(map: &Node, section: &str) {
     let Node::Map(entries) = map else { return };
-    let parts = flags::all().filter_map(|flag| flag.yaml).map(section_and_name);
+    let parts = known_keys().map(section_and_name);
     let known: BTreeSet<&str> = parts
         .filter_map(|(key_section, name)| match (section, key_section) {
             _ if key_section.eq_ignore_ascii_case(section) => Some(name),

@@ -110,6 +110,12 @@ pub fn root_password(environment: &Environment) -> Option<RootPassword> {
     ))
 }
 
+/// Whether [`root_password`] returns a password. Reads no file.
+pub(crate) fn has_root_password(environment: &Environment) -> bool {
+    let is_set = |name| environment.get(name).is_some_and(|value| !value.is_empty());
+    is_set(ROOT_PASSWORD) || is_set(ROOT_PASSWORD_FILE)
+}
+
 /// Applies `environment` to the flags that are still at their defaults.
 ///
 /// An empty variable is treated as unset.

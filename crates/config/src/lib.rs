@@ -17,6 +17,7 @@ pub mod config_file;
 pub mod environment;
 pub mod feature_gates;
 pub mod flags;
+mod ignored;
 pub mod old_settings;
 pub mod review;
 pub mod settings;

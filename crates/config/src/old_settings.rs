@@ -7,6 +7,9 @@
 //! startup is therefore ignored here too. The exceptions are the settings for the v2 proxy and v2 discovery. These are
 //! rejected whenever etcd 3.5 would use them, because the server would otherwise behave differently from etcd 3.5.
 //!
+//! The old variable or key that disables the check of peer addresses is rejected too. Applying it would admit peers
+//! that etcd 3.7 refuses, and ignoring it would lock out peers that etcd 3.6 admits.
+//!
 //! Old variables and config keys for logging are also ignored. etcd has ignored them since 3.5, so they are usually
 //! forgotten leftovers.
 
@@ -83,6 +86,14 @@ pub fn translate(
         warn!("an empty {} is a setting of an older etcd; nothing is compacted", mode.name);
     }
     for old in values.take_old() {
+        if !old.is_flag() && disables_peer_check(&old, values) {
+            return Err(format!(
+                "{}: etcd 3.7 ignores this setting, which disables a check of peer certificates. Remove it. If the \
+                 members need it, set ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION=true instead, or \
+                 skip-client-san-verification in the section peer-transport-security of a config file",
+                old.name
+            ));
+        }
         let effect =
             if old.is_flag() || (data == ExistingData::None && replaces_bootstrap(&old, values)) {
                 apply(&old, values, data).map_err(|reason| format!("{}: {reason}", old.name))?
@@ -95,6 +106,16 @@ pub fn translate(
         warn!("{} is a setting of an older etcd; {effect}", old.name);
     }
     Ok(())
+}
+
+/// Whether this setting would admit peers whose certificates do not match their addresses.
+fn disables_peer_check(old: &OldSetting, values: &Values) -> bool {
+    let skip = flag("peer-skip-client-san-verification");
+    old.successor == Successor::Flag(skip)
+        && parse_bool(&old.text) == Ok(true)
+        && !values.is_set(skip.name)
+        && !values.text("peer-trusted-ca-file").is_empty()
+        && values.urls("listen-peer-urls").iter().any(|url| url.scheme().is_tls())
 }
 
 /// Whether this setting would make etcd 3.5 run as a proxy or use v2 discovery when it has no data. etcd 3.5 rejects a

@@ -59,12 +59,30 @@ pub struct Values {
     entries: Vec<(&'static Flag, Value, ValueOrigin)>,
     /// Settings of an older etcd that are not translated yet.
     old: Vec<OldSetting>,
+    /// The common names that client certificates may have. As in etcd, only a config file can set them.
+    pub(crate) client_names: Vec<String>,
+    /// The keys of the config file that set nothing.
+    pub(crate) stray_keys: Vec<StrayKey>,
+}
+
+/// A key of the config file that is unknown at its place, or that a later part of the file replaces.
+#[derive(Debug, Clone)]
+pub(crate) struct StrayKey {
+    /// The enclosing sections, followed by the key.
+    pub(crate) path: Vec<String>,
+    /// The value, in the form of the command line.
+    pub(crate) text: String,
 }
 
 impl Default for Values {
     fn default() -> Self {
         let entry = |flag: &'static Flag| (flag, default_value(flag), ValueOrigin::Default);
-        Self { entries: flags::all().map(entry).collect(), old: Vec::new() }
+        Self {
+            entries: flags::all().map(entry).collect(),
+            old: Vec::new(),
+            client_names: Vec::new(),
+            stray_keys: Vec::new(),
+        }
     }
 }
 
@@ -183,7 +201,7 @@ impl Values {
 
 impl Kind {
     /// Parses `text` as a value of this kind. `current` is the flag's value so far.
-    fn parse(self, text: &str, current: &Value) -> Result<Value, ValueError> {
+    pub(crate) fn parse(self, text: &str, current: &Value) -> Result<Value, ValueError> {
         Ok(match self {
             Self::Text => Value::Text(text.to_owned()),
             Self::Bool => Value::Bool(parse_bool(text).map_err(|error| error.flag_error())?),

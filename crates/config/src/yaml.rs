@@ -40,22 +40,23 @@ impl Node {
     /// # Errors
     /// A message with the position of the syntax error.
     pub(crate) fn parse(text: &[u8]) -> Result<Self, String> {
+        Ok(Self::parse_with_discarded(text)?.0)
+    }
+
+    /// Like [`Self::parse`], but also returns what etcd discards: sections that a duplicate replaces, each in a map of
+    /// its own, and further documents.
+    pub(crate) fn parse_with_discarded(text: &[u8]) -> Result<(Self, Vec<Self>), String> {
         // Concatenating files can leave a byte order mark in the middle. etcd ignores the text after such a mark.
         let text = utf8(text)?.replace("\n\u{feff}", "\n");
         let parser = Parser::new_from_str(text.trim_start_matches('\u{feff}'));
-        let mut reader = Reader { parser, anchors: HashMap::new(), nodes: 0 };
-        loop {
-            match reader.next()? {
-                Event::StreamEnd => return Ok(Self::Null),
-                Event::StreamStart | Event::DocumentStart(_) | Event::Nothing => {}
-                event => {
-                    let node = reader.node(event, 0)?;
-                    // Reading the end of the document reports trailing syntax errors.
-                    reader.next()?;
-                    return Ok(node);
-                }
-            }
+        let mut reader =
+            Reader { parser, anchors: HashMap::new(), nodes: 0, discarded: Vec::new() };
+        let root = reader.document()?.unwrap_or(Self::Null);
+        // As in etcd, an error in a further document does not matter.
+        while let Ok(Some(document)) = reader.document() {
+            reader.discarded.push(document);
         }
+        Ok((root, reader.discarded))
     }
 
     /// Returns all values of `key`, compared case-insensitively. If there are several, the last one takes precedence.
@@ -126,6 +127,7 @@ struct Reader<'a> {
     parser: Parser<'a, StrInput<'a>>,
     anchors: HashMap<usize, Node>,
     nodes: usize,
+    discarded: Vec<Node>,
 }
 
 impl<'a> Reader<'a> {
@@ -133,6 +135,22 @@ impl<'a> Reader<'a> {
         match self.parser.next_event() {
             Some(event) => event.map(|(event, _)| event).map_err(|error| error.to_string()),
             None => Ok(Event::StreamEnd),
+        }
+    }
+
+    /// Reads the next document, if there is one.
+    fn document(&mut self) -> Result<Option<Node>, String> {
+        loop {
+            match self.next()? {
+                Event::StreamEnd => return Ok(None),
+                Event::StreamStart | Event::DocumentStart(_) | Event::Nothing => {}
+                event => {
+                    let node = self.node(event, 0)?;
+                    // Reading the end of the document reports trailing syntax errors.
+                    self.next()?;
+                    return Ok(Some(node));
+                }
+            }
         }
     }
 
@@ -185,7 +203,10 @@ impl<'a> Reader<'a> {
             if merges {
                 merge(&mut entries, value)?;
             } else {
-                entries.insert(key_to_string(key)?, value);
+                let key = key_to_string(key)?;
+                if let Some(section @ Node::Map(_)) = entries.insert(key.clone(), value) {
+                    self.discarded.push(Node::Map([(key, section)].into()));
+                }
             }
         }
     }

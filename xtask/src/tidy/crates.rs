@@ -318,6 +318,7 @@ const RULES: [CrateRule; 42] = [
             "etched-config",
             "etched-server",
             "etched-system",
+            "etched-tls",
         ],
         must_not_reach: &[],
     },

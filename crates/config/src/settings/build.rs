@@ -403,6 +403,7 @@ fn client_tls(values: &Values) -> TlsInfo {
         client_cert_auth: values.bool("client-cert-auth"),
         trusted_ca_file: path(values, "trusted-ca-file"),
         crl_file: path(values, "client-crl-file"),
+        allowed_cn: values.client_names.clone(),
         allowed_hostname: values.texts("client-cert-allowed-hostname").to_vec(),
         ..TlsInfo::default()
     }

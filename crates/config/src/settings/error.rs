@@ -140,6 +140,18 @@ pub enum SettingsError {
         "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url {0}"
     )]
     SameUrl(Url),
+    /// A TLS setting would not protect the port that it is meant for.
+    #[error(
+        "{setting} has no effect {cause}, so the port would be unprotected: {fix}, or remove the setting"
+    )]
+    UnusedTls {
+        /// The flag.
+        setting: String,
+        /// The circumstance that makes it ineffective.
+        cause: &'static str,
+        /// The change that makes it effective.
+        fix: String,
+    },
     /// `--auth-token` cannot be read.
     #[error("auth: invalid auth options")]
     AuthToken,

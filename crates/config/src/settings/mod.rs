@@ -11,6 +11,7 @@
 mod build;
 mod error;
 mod token;
+mod unused_tls;
 mod validate;
 
 use etched_server::{Config, DnsDiscovery};
@@ -74,11 +75,12 @@ impl Settings {
     /// Builds and validates the settings. `logging` is the result of [`logging`].
     ///
     /// # Errors
-    /// [`SettingsError`] for settings that etcd rejects.
+    /// [`SettingsError`] for settings that etcd rejects, and for TLS settings that would have no effect.
     pub fn new(values: &Values, logging: Logging) -> Result<Self, SettingsError> {
         let token = token::parse(values.text("auth-token"));
         let settings = build::settings(values, logging, token.clone().unwrap_or_default());
         validate::combinations(values, &settings, token.is_some())?;
+        unused_tls::check(&settings)?;
         validate::warn_without_effect(values);
         Ok(settings)
     }

@@ -48,19 +48,19 @@ fn log_with(config: &str) -> String {
 }
 
 #[test]
-fn misplaced_config_key_gets_a_hint_with_the_right_section() {
+fn harmless_misplaced_config_key_gets_a_hint_with_the_right_section() {
     for (config, hint) in [
-        ("cert-file: x", "write cert-file in the section client-transport-security"),
-        ("peer-key-file: x", "write key-file in the section peer-transport-security"),
+        ("cert-file: ''", "write cert-file in the section client-transport-security"),
+        ("peer-key-file: ''", "write key-file in the section peer-transport-security"),
         (
-            "peer-transport-security: {peer-key-file: x}",
+            "peer-transport-security: {peer-key-file: ''}",
             "write key-file in the section peer-transport-security",
         ),
         (
             "client-transport-security: {tls-min-version: x}",
             "write tls-min-version at the top level",
         ),
-        ("client-transport-security: {cert-fiel: x}", "did you mean cert-file?"),
+        ("client-transport-security: {cert-fiel: ''}", "did you mean cert-file?"),
         ("data-dri: x", "did you mean data-dir?"),
     ] {
         let output = log_with(config);
