@@ -126,6 +126,7 @@ fn tls_setting_that_other_settings_disable_is_refused() {
         ("--client-cert-auth".to_owned(), "use https in --listen-client-urls"),
         ("--cert-file=c --key-file=k".to_owned(), "use https in --listen-client-urls"),
         ("--peer-client-cert-auth".to_owned(), "use https in --listen-peer-urls"),
+        ("--peer-cert-file=c --peer-client-cert-auth".to_owned(), "https in --listen-peer-urls"),
         (format!("{clients} --auto-tls --trusted-ca-file=ca"), "set --cert-file"),
         (format!("{peers} --peer-auto-tls --peer-client-cert-auth"), "set --peer-cert-file"),
         (format!("{clients} --cert-file=c --client-crl-file=l"), "set --trusted-ca-file"),
@@ -169,7 +170,7 @@ fn harmless_ignored_settings_and_common_configurations_start() {
         ("", "client-cert-auth: false\ndata-dri: d\nlog-file: l\nnotes: {owner: me}\n---\n["),
         // The first step of moving a cluster to TLS.
         (
-            "--peer-cert-file=c --peer-trusted-ca-file=ca --peer-client-cert-auth --cert-file=c --client-cert-auth \
+            "--peer-cert-file=c --peer-trusted-ca-file=ca --cert-file=c --client-cert-auth \
              --listen-client-urls=http://127.0.0.1:1,https://127.0.0.1:1 --advertise-client-urls=http://a:1",
             "",
         ),

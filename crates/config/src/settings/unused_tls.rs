@@ -44,7 +44,7 @@ fn check_port(tls: &etched_server::Tls, urls: &[Url], prefix: &str) -> Result<()
     let (setting, cause, fix) = if !urls.iter().any(|url| url.scheme().is_tls()) {
         let setting = match is_peer {
             // The other settings also apply to outgoing connections.
-            true => requirement.filter(|_| info.client_cert_auth && certificate.is_none()),
+            true => requirement.filter(|_| info.client_cert_auth),
             false => {
                 let has_network = urls.iter().any(|url| url.scheme() == Scheme::Http);
                 requirement.or(restriction).or(certificate.filter(|_| has_network))

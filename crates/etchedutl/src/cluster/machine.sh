@@ -238,7 +238,7 @@ tls_restart() {
         echo '# BEGIN add-tls'
         # Even an empty store keeps its state of authentication.
         echo 'ETCD_ROOT_PASSWORD_FILE='
-        [ "$1" -ge 2 ] || echo "$block" | sed -n '/_PEER_URLS=/s/https:/http:/p'
+        [ "$1" -ge 2 ] || echo "$block" | sed -n '/_PEER_URLS=/s/https:/http:/p; /PEER_CLIENT_CERT_AUTH=/s/true/false/p'
         [ "$1" -ge 3 ] || echo "$block" | sed -nE '/ADVERTISE_CLIENT/s/https:/http:/p; /LISTEN_CLIENT/s/https:(.*)/&,http:\1/p'
         echo '# END add-tls'
     } >$settings.unfinished
