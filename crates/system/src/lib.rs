@@ -48,6 +48,8 @@ const MIB: usize = 1 << 20;
 const LIMIT_MIN: usize = 64 * MIB;
 /// The maximum of [`Budgets::responses`].
 const RESPONSES_MIB: usize = 504;
+/// The source of the limit that applies without a lower one.
+const MACHINE: &str = "machine";
 
 static PROCESS_LIMITS: OnceLock<Limits> = OnceLock::new();
 
@@ -65,8 +67,8 @@ pub struct Limit {
 pub struct Limits {
     /// The lowest of the machine's memory, the cgroup limit and `GOMEMLIMIT`.
     pub memory: Option<Limit>,
-    /// The lower of the machine's memory and the cgroup limit, in bytes.
-    hard_memory: Option<usize>,
+    /// The lower of the machine's memory and the cgroup limit.
+    hard_memory: Option<Limit>,
     /// The minimum of the usable cores, the cgroup quota and `GOMAXPROCS`.
     pub cores: Limit,
     /// Names and values of environment variables that were ignored as invalid.
@@ -81,6 +83,8 @@ pub struct Budgets {
     pub limit: Option<usize>,
     /// The limit that a single response must fit into. It ignores `GOMEMLIMIT`, which etcd is allowed to exceed.
     pub hard_limit: Option<usize>,
+    /// Whether `hard_limit` is only the machine's memory, which nobody has chosen for this server.
+    pub is_machine_limit: bool,
     /// Requests that are being received or are awaiting a response.
     pub requests: usize,
     /// Responses and events that are being built or are waiting to be sent.
@@ -136,6 +140,7 @@ impl Budgets {
         Self {
             limit,
             hard_limit: limit,
+            is_machine_limit: false,
             requests: part(10, 512),
             responses: part(9, RESPONSES_MIB),
             unstored: part(2, 64),
@@ -153,7 +158,9 @@ impl Limits {
     pub fn budgets(&self, member_limit: Option<usize>) -> Budgets {
         let lowest = |limit: Option<usize>| member_limit.into_iter().chain(limit).min();
         Budgets {
-            hard_limit: lowest(self.hard_memory),
+            hard_limit: lowest(self.hard_memory.map(|limit| limit.value)),
+            is_machine_limit: member_limit.is_none()
+                && self.hard_memory.is_some_and(|limit| limit.source == MACHINE),
             ..Budgets::for_limit(lowest(self.memory.map(|limit| limit.value)))
         }
     }
@@ -175,11 +182,10 @@ impl Limits {
         };
         let machine = page_cache::meminfo_bytes(root, "MemTotal:")
             .and_then(|bytes| usize::try_from(bytes).ok())
-            .map(|value| Limit { value, source: "machine" });
+            .map(|value| Limit { value, source: MACHINE });
         let cgroup = cgroup::memory_limit(root).map(|value| Limit { value, source: "cgroup" });
-        let hard_limit = lowest([cgroup, machine]);
-        let hard_memory = hard_limit.map(|limit| limit.value);
-        let memory = lowest([hard_limit, from_env("GOMEMLIMIT", go_variables::memory_limit)]);
+        let hard_memory = lowest([cgroup, machine]);
+        let memory = lowest([hard_memory, from_env("GOMEMLIMIT", go_variables::memory_limit)]);
         let usable = Limit { value: usable, source: "system" };
         let cores = lowest([Some(usable), from_env("GOMAXPROCS", go_variables::cores)]);
         Self { memory, hard_memory, cores: cores.unwrap_or(usable), ignored }
@@ -252,6 +258,8 @@ mod tests {
             let limits = Limits::read(root.path(), 8, |_| None);
             assert_eq!(limits.memory, Some(Limit { value, source }));
             assert_eq!(limits.budgets(None).hard_limit, Some(value));
+            assert_eq!(limits.budgets(None).is_machine_limit, source == "machine");
+            assert!(!limits.budgets(Some(1024)).is_machine_limit);
         }
     }
 

@@ -41,6 +41,8 @@ pub(crate) struct Memory {
     pub(crate) limit: Option<usize>,
     /// See [`Budgets::hard_limit`].
     pub(crate) hard_limit: Option<usize>,
+    /// See [`Budgets::is_machine_limit`].
+    pub(crate) is_machine_limit: bool,
     /// Large write requests, from the arrival of their first bytes until their outcome is known.
     pub(crate) write_requests: MemoryPool,
     /// All other requests. No request waits for this pool.
@@ -59,10 +61,11 @@ pub(crate) struct Memory {
 
 impl Memory {
     pub(crate) fn new(budgets: Budgets) -> Self {
-        let Budgets { limit, hard_limit, requests, .. } = budgets;
+        let Budgets { limit, hard_limit, is_machine_limit, requests, .. } = budgets;
         Self {
             limit,
             hard_limit,
+            is_machine_limit,
             // The remaining fifth of the request budget is reserved for waiting requests.
             write_requests: MemoryPool::new(requests / 5 * 2),
             unqueued: MemoryPool::new(requests / 5 * 2),

@@ -9,6 +9,7 @@ use etched_apply::raft_request::RequestKind;
 use etched_apply::response::{ApplyResponse, Outcome};
 use etched_auth_store::Action;
 use etched_authentication::{Credentials, HasCredentials};
+use etched_member::lifecycle::Phase;
 use etched_proto::raw::{
     RawDeleteRangeResponse, RawPutResponse, RawRangeResponse, RawResponseOp, RawTxnResponse,
 };
@@ -73,10 +74,16 @@ impl Write {
 
     /// Whether this member must catch up before measuring the response. That is the case if there is a memory limit,
     /// the response could be too large, and the member may not have applied the latest keys or permissions.
+    ///
+    /// Catching up costs a round trip, even if the range has three keys. Without a configured limit, the member pays
+    /// that only while it is known to be impaired.
     fn must_catch_up(&self, api: &Api) -> bool {
         let max_bytes =
             api.member.config.message_limit().saturating_mul(self.estimate.values_max.into());
         let may_lag = || {
+            if api.memory.is_machine_limit {
+                return matches!(api.member.lifecycle.phase(), Phase::Impaired(_));
+            }
             let position = api.member.raft.log_position();
             !api.member.raft.is_leader() || position.applied < position.commit
         };
