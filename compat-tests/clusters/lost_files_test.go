@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
@@ -176,6 +177,27 @@ func TestClusterWithoutAnyWALAllowsLoginAndSnapshot(t *testing.T) {
 	for _, s := range members {
 		saveSnapshot(t, s)
 	}
+}
+
+// The followers confirm no write, so every later login waits behind the one that the leader has appended.
+func TestLoginAndSnapshotWorkBehindAWriteThatCannotCommit(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched, "--bcrypt-cost=4").Members
+	lead(t, members, members[0])
+	leader := dialServices(t, members[0])
+	leader.addUsers(t)
+	root := leader.enableAuth(t)
+	for _, s := range members[1:] {
+		require.NoError(t, os.Remove(lastSegment(t, s)))
+		awaitLine(t, s, refusingWrites)
+	}
+	briefly, cancel := context.WithTimeout(root, time.Second)
+	defer cancel()
+	_, err := leader.Put(briefly, &pb.PutRequest{Key: []byte("never")})
+	require.Error(t, err)
+	runTool(t, "etcdctl", "snapshot", "save", filepath.Join(t.TempDir(), "snapshot.db"), "--user=root:secret",
+		"--dial-timeout=1m", "--endpoints="+members[1].Client)
 }
 
 // Its WAL is intact, and its next start copies the database from a peer.

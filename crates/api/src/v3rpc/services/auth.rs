@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etched_apply::error::Error;
-use etched_apply::raft_request::RequestKind;
+use etched_apply::raft_request::{AuthRequest, RequestKind};
 use etched_apply::response::{ApplyResponse, AuthResponse};
 use etched_auth_store::Action;
 use etched_authentication::{Credentials, Passwords};
@@ -76,6 +76,28 @@ impl AuthService {
             (header, AuthResponse::Names(names)) => Ok((header, names)),
             _ => Err(mismatch()),
         }
+    }
+
+    /// Proposes a login. If most members have lost their WAL, it can wait forever behind a write. The member then
+    /// issues a token that only it knows, because a snapshot of its open files may be the last copy of the data.
+    async fn log_in(
+        &self,
+        request: pb::InternalAuthenticateRequest,
+    ) -> Result<(Header, AuthResponse), Status> {
+        let MemberState { auth, config, lifecycle, raft, reader, .. } = &*self.member;
+        let anonymous = Credentials::default();
+        let body = request.encode_to_vec();
+        let proposed = self.propose(&anonymous, RequestKind::Authenticate, &body);
+        if !raft.lacks_wal() {
+            return proposed.await;
+        }
+        if let Ok(response) = tokio::time::timeout(config.election_timeout, proposed).await {
+            return response;
+        }
+        let assigned = format!("{}.{}", request.simple_token, raft.log_position().applied);
+        auth.after_apply(&AuthRequest::Authenticate(request), false, lifecycle.now());
+        let token = AuthResponse::Token { assigned, revision: auth.revision() };
+        Ok((Some(raft.header(reader.current_revision())), token))
     }
 
     /// Verifies the password. Returns the auth store's revision at the time of the check.
@@ -166,10 +188,9 @@ impl Auth for AuthService {
                 password: String::new(),
                 simple_token: self.member.auth.generate_token_prefix(),
             };
-            let body = internal.encode_to_vec();
-            let response =
-                self.propose(&Credentials::default(), RequestKind::Authenticate, &body).await?;
-            let (header, AuthResponse::Token { assigned, revision }) = response else {
+            let (header, AuthResponse::Token { assigned, revision }) =
+                self.log_in(internal).await?
+            else {
                 return Err(mismatch());
             };
             if self.member.lifecycle.is_restarting() {
