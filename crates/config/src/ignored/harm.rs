@@ -34,7 +34,11 @@ pub(super) fn is_weaker(effective: &Values, flag: &Flag, wanted: &Value) -> bool
         ("peer-cert-file" | "peer-key-file", _) | ("peer-auto-tls", Value::Bool(true)) => {
             !has_certificate(effective, "peer-")
         }
-        ("client-cert-auth" | "peer-client-cert-auth", Value::Bool(true)) => !effective.bool(name),
+        ("client-cert-auth", Value::Bool(true)) => !effective.bool(name),
+        // A CA file alone requires certificates. For clients, the flag also makes them log in by their certificate.
+        ("peer-client-cert-auth", Value::Bool(true)) => {
+            !effective.bool(name) && effective.text("peer-trusted-ca-file").is_empty()
+        }
         (
             "peer-skip-client-san-verification"
             | "discovery-insecure-transport"

@@ -127,6 +127,10 @@ fn tls_setting_that_other_settings_disable_is_refused() {
         ("--cert-file=c --key-file=k".to_owned(), "use https in --listen-client-urls"),
         ("--peer-client-cert-auth".to_owned(), "use https in --listen-peer-urls"),
         ("--peer-cert-file=c --peer-client-cert-auth".to_owned(), "https in --listen-peer-urls"),
+        (
+            "--cert-file=c --client-cert-auth --listen-metrics-urls=https://127.0.0.1:3".to_owned(),
+            "use https in --listen-client-urls",
+        ),
         (format!("{clients} --auto-tls --trusted-ca-file=ca"), "set --cert-file"),
         (format!("{peers} --peer-auto-tls --peer-client-cert-auth"), "set --peer-cert-file"),
         (format!("{clients} --cert-file=c --client-crl-file=l"), "set --trusted-ca-file"),
@@ -168,6 +172,7 @@ fn harmless_ignored_settings_and_common_configurations_start() {
         ("ETCD_ROOT_PASSWORD=a ETCD_ROOT_PASWORD=a", ""),
         ("", &format!("{mutual}client-cert-auth: true\npeer-trusted-ca-file: ca")),
         ("", "client-cert-auth: false\ndata-dri: d\nlog-file: l\nnotes: {owner: me}\n---\n["),
+        ("", &format!("{PEER_TLS}  trusted-ca-file: ca\n  peer-client-cert-auth: true")),
         // The first step of moving a cluster to TLS.
         (
             "--peer-cert-file=c --peer-trusted-ca-file=ca --cert-file=c --client-cert-auth \

@@ -12,7 +12,13 @@ pub(super) fn check(settings: &Settings) -> Result<(), SettingsError> {
     let urls = &settings.urls;
     let for_clients =
         [&urls.listen_client[..], &urls.listen_client_http, &urls.listen_metrics].concat();
-    check_port(&settings.config.client_tls, &for_clients, "")?;
+    let client = &settings.config.client_tls;
+    check_port(client, &for_clients, "")?;
+    // TLS for the metrics does not protect the keys.
+    let for_keys = [&urls.listen_client[..], &urls.listen_client_http].concat();
+    if client.info.client_cert_auth && for_keys.iter().any(|url| url.scheme() == Scheme::Http) {
+        check_port(client, &for_keys, "")?;
+    }
     check_port(&settings.config.peer_tls, &urls.listen_peer, "peer-")
 }
 
