@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use http::header::{HOST, HeaderMap, ORIGIN, UPGRADE, USER_AGENT};
 use http::uri::Authority;
-use http::{Request, Response, StatusCode};
+use http::{Method, Request, Response, StatusCode};
 
 use crate::grpc::Body;
 use crate::plain::text;
@@ -32,7 +32,10 @@ pub fn page_origin<B>(request: &Request<B>, own_urls: &[String]) -> Option<Strin
         return is_page.then(|| origin.to_owned());
     }
     let site = header(headers, FETCH_SITE);
-    if !is_browser(headers) || site == "none" {
+    // Some libraries send a browser's user agent.
+    let can_lack_origin =
+        matches!(*request.method(), Method::GET | Method::HEAD) && !headers.contains_key(UPGRADE);
+    if !can_lack_origin || !is_browser(headers) || site == "none" {
         return None;
     }
     let origin = format!("{}://{host}", request.uri().scheme_str().unwrap_or("http"));
@@ -67,7 +70,8 @@ fn is_browser(headers: &HeaderMap) -> bool {
         || agent.starts_with("Mozilla/") && !PROGRAM_AGENTS.iter().any(|part| agent.contains(part))
 }
 
-/// Whether `origin` is one that libraries make up: the server's own URL, or a text that no browser would send.
+/// Whether `origin` is one that libraries make up: the server's own URL, a bare loopback host for a WebSocket,
+/// or a text that no browser would send.
 fn is_library_origin(origin: &str, host: &str, headers: &HeaderMap) -> bool {
     let Some((scheme, authority)) = origin.split_once("://") else {
         return !origin.is_empty() && origin != UNKNOWN_ORIGIN;
@@ -76,6 +80,7 @@ fn is_library_origin(origin: &str, host: &str, headers: &HeaderMap) -> bool {
     let is_websocket = header(headers, UPGRADE).eq_ignore_ascii_case("websocket");
     matches!(scheme, "ws" | "wss")
         || authority.contains('/')
+        || is_websocket && matches!(authority, "localhost" | "127.0.0.1")
         || authority == host && (is_websocket || !can_be_rebound(host))
 }
 
@@ -112,6 +117,11 @@ mod tests {
                 "http://127.0.0.1:2",
             ),
             ("127.0.0.1:1", &["origin=null"], "null"),
+            (
+                "[::1]:1",
+                &["origin=http://localhost", BROWSER, "upgrade=websocket"],
+                "http://localhost",
+            ),
             ("127.0.0.1:1", &["origin=file://"], "file://"),
             ("[::1]:1", &["sec-fetch-site=cross-site", "sec-fetch-mode=no-cors"], "null"),
             ("site.example:1", &[own_origin, "user-agent=curl/8", "upgrade=h2c"], rebound),
@@ -124,6 +134,13 @@ mod tests {
     }
 
     #[test]
+    fn post_without_an_origin_comes_from_a_program_whatever_its_user_agent() {
+        let request = Request::post("/v3/kv/range").header(HOST, "etcd.example:1");
+        let request = request.header(USER_AGENT, "Mozilla/5.0").body(()).unwrap();
+        assert_eq!(page_origin(&request, &[]), None);
+    }
+
+    #[test]
     fn requests_of_programs_and_of_the_address_bar_have_none() {
         for (host, headers) in [
             ("etcd.example:1", &["user-agent=Prometheus/3.5"][..]),
@@ -132,6 +149,8 @@ mod tests {
             ("etcd.example:1", &["user-agent=Mozilla/5.0 (compatible; Monitor/2.0)"]),
             ("etcd.example:1", &["origin=http://etcd.example:1", "upgrade=WebSocket"]),
             ("etcd.example:1", &["origin=http://localhost/", "upgrade=websocket"]),
+            ("etcd.example:1", &["origin=http://localhost", "upgrade=websocket"]),
+            ("etcd.example:1", &[BROWSER, "upgrade=websocket"]),
             ("etcd.example:1", &["origin=ws://etcd.example", "upgrade=websocket"]),
             ("etcd.example:1", &["origin=etcd.example", "upgrade=websocket"]),
             ("127.0.0.1:1", &["origin=http://127.0.0.1:1"]),
