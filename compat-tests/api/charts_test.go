@@ -63,7 +63,7 @@ func TestRootPasswordOnAStoreWithDataExitsOrFinishesEnabling(t *testing.T) {
 	_, err := pb.NewAuthClient(server.Dial(t)).UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "root", Password: "first"})
 	require.NoError(t, err)
 	server.Stop(t)
-	server.SetEnv("ETCD_ROOT_PASSWORD=second")
+	server.SetEnv("ETCD_ROOT_PASSWORD=first")
 	server.Restart(t)
 	require.ErrorContains(t, putAs(t, server, "", ""), "user name is empty")
 	require.NoError(t, putAs(t, server, "root", "first"))

@@ -59,3 +59,14 @@ func TestMemberWithRootPasswordExitsUntilItsClusterHasAuthentication(t *testing.
 	last.Restart(t)
 	requireOnlyRootReads(t, last)
 }
+
+func TestRootPasswordDoesNotEnableAuthenticationForAnotherRootUser(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	s := Start(t, Etched, "--bcrypt-cost=4")
+	put(t, client(t, s), "key", "v")
+	mustCall(t, soon(t), dialServices(t, s).UserAdd, &pb.AuthUserAddRequest{Name: "root", Password: "forgotten"})
+	s.Stop(t)
+	s.SetEnv(rootPassword)
+	require.Contains(t, s.Refused(t), "To keep anonymous access, remove ETCD_ROOT_PASSWORD")
+}

@@ -83,6 +83,14 @@ impl Users {
         Ok(self.store.read().password(username)?)
     }
 
+    /// Like [`Self::password`], but also while authentication is disabled.
+    ///
+    /// # Errors
+    /// [`Error::NoPasswordUser`].
+    pub fn stored_password(&self, username: &str) -> Result<Password, Error> {
+        Ok(self.store.read().stored_password(username)?)
+    }
+
     /// Whether a user with this name exists.
     pub fn has_user(&self, name: &str) -> bool {
         self.store.read().user_roles(name).is_ok()

@@ -167,6 +167,14 @@ impl Store {
         if !self.is_enabled() {
             return Err(Error::NotEnabled);
         }
+        self.stored_password(username)
+    }
+
+    /// Like [`Self::password`], but also while authentication is disabled.
+    ///
+    /// # Errors
+    /// [`Error::NoPasswordUser`].
+    pub fn stored_password(&self, username: &str) -> Result<Password, Error> {
         let hash = match self.user(username) {
             Some(user) if !user.has_password() => return Err(Error::NoPasswordUser),
             Some(user) => Some(user.stored.password.clone()),

@@ -7,9 +7,9 @@
 //! member decides once it has caught up, because its own store may be out of date.
 //!
 //! It runs these steps if no key has been written since the cluster was created or restored, or if root is the only
-//! user. Otherwise it exits, because one member's setting must not lock out the clients of a whole cluster. Another
-//! member or an earlier start may have done some of the steps, so repeating a step is not an error. The password of an
-//! existing root user is not changed.
+//! user and has the configured password. Otherwise it exits, because one member's setting must not lock out the clients
+//! of a whole cluster. Another member or an earlier start may have done some of the steps, so repeating a step is not
+//! an error. The password of an existing root user is not changed.
 
 use etched_apply::error::Error;
 use etched_apply::raft_request::RequestKind;
@@ -63,11 +63,17 @@ pub(crate) fn is_missing(member: &MemberState) -> bool {
 }
 
 /// Returns whether the cluster is new or restored, or whether an earlier attempt has already added the root user.
-fn may_enable(member: &MemberState) -> bool {
+async fn may_enable(member: &MemberState) -> bool {
     let revision = member.reader.current_revision();
     revision <= FIRST_REVISION
         || member.repair.history.lock().origin == Some(revision)
-        || member.auth.users().names() == [ROOT]
+        || member.auth.users().names() == [ROOT] && has_configured_password(member).await
+}
+
+async fn has_configured_password(member: &MemberState) -> bool {
+    let Ok(password) = password(&member.config) else { return false };
+    let stored = || member.auth.users().stored_password(ROOT);
+    matches!(member.auth.passwords.check(&password, stored).await, Ok(Some(_)))
 }
 
 /// Returns whether a root password is configured but authentication is disabled.
@@ -85,8 +91,8 @@ pub fn report(member: &MemberState) {
 /// Creates the root user and enables authentication if that is due, retrying on failure. The member must have caught
 /// up. Returns whether it may serve clients. If not, it is stopping.
 pub(crate) async fn create(member: &MemberState) -> bool {
-    // In this order, because clients can write as soon as another member has enabled authentication.
-    if !may_enable(member) && is_missing(member) {
+    // Check again afterwards, because clients can write as soon as another member has enabled authentication.
+    if is_missing(member) && !may_enable(member).await && is_missing(member) {
         member.fail(&HAS_CLIENTS);
         return false;
     }
