@@ -33,11 +33,38 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// The name of the claim with the [`password_digest`].
 const PASSWORD_CLAIM: &str = "pwd";
 
+/// The name of the claim with the [`Issuer`].
+const ISSUER_CLAIM: &str = "by";
+
+/// The member that issues a token.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Issuer {
+    /// The ID of its cluster.
+    pub cluster_id: u64,
+    /// Its own ID.
+    pub member_id: u64,
+}
+
+impl Issuer {
+    /// JSON numbers cannot hold an ID, so the claim is a text.
+    fn claim(self) -> String {
+        format!("{:x}/{:x}", self.cluster_id, self.member_id)
+    }
+
+    fn from_claim(claim: &str) -> Option<Self> {
+        let (cluster, member) = claim.split_once('/')?;
+        let id = |text| u64::from_str_radix(text, 16).ok();
+        Some(Self { cluster_id: id(cluster)?, member_id: id(member)? })
+    }
+}
+
 /// What a token says about its user.
 pub(super) struct Claims {
     pub(super) caller: Caller,
     /// None in a token of etcd.
     password_digest: Option<String>,
+    /// None in a token of etcd.
+    issuer: Option<Issuer>,
 }
 
 impl Claims {
@@ -50,15 +77,17 @@ impl Claims {
         let username = claims.get("username")?.as_str()?.to_owned();
         let caller = Caller { username, revision: claims.get("revision")?.as_f64()? as u64 };
         let password_digest = claims.get(PASSWORD_CLAIM).and_then(Value::as_str).map(str::to_owned);
-        Some(Self { caller, password_digest })
+        let issuer = claims.get(ISSUER_CLAIM).and_then(Value::as_str).and_then(Issuer::from_claim);
+        Some(Self { caller, password_digest, issuer })
     }
 
     /// Whether the token was issued for another password than the one in `users`, or for a user who is not there.
-    pub(super) fn has_other_password(&self, users: &Users) -> bool {
+    pub(super) fn has_other_password(&self, users: &Users, local: Issuer) -> bool {
         let Caller { username, revision } = &self.caller;
-        // Nothing has changed if the revisions are equal. The hashes may differ all the same, because each member of
-        // etcd 3.4 hashed a password with its own salt.
-        let digest = self.password_digest.as_ref().filter(|_| *revision != users.revision());
+        // A peer's hash may differ although nothing has changed, because each member of etcd 3.4 used its own salt.
+        let is_peer = |issuer: Issuer| issuer != local && issuer.cluster_id == local.cluster_id;
+        let is_current = *revision == users.revision() && self.issuer.is_some_and(is_peer);
+        let digest = self.password_digest.as_ref().filter(|_| !is_current);
         digest.is_some_and(|digest| {
             let hash = users.password(username).ok().and_then(|password| password.hash);
             hash.is_none_or(|hash| password_digest(username, &hash) != *digest)
@@ -112,11 +141,18 @@ impl Jwt {
     ///
     /// # Errors
     /// [`Error::VerifyOnly`].
-    pub(super) fn sign(&self, username: &str, revision: u64, hash: &[u8]) -> Result<String, Error> {
+    pub(super) fn sign(
+        &self,
+        username: &str,
+        revision: u64,
+        hash: &[u8],
+        issuer: Issuer,
+    ) -> Result<String, Error> {
         self.reload_changed_keys(Instant::now());
         let expires_at = unix_seconds() + self.options.ttl.as_secs() as i64;
         let mut claims = json!({ "exp": expires_at, "revision": revision, "username": username });
         claims[PASSWORD_CLAIM] = password_digest(username, hash).into();
+        claims[ISSUER_CLAIM] = issuer.claim().into();
         self.token(&claims).ok_or(Error::VerifyOnly)
     }
 
@@ -282,13 +318,18 @@ mod tests {
         ];
         for (method, private, public) in rows {
             let signing = jwt(method, Some(private), public);
-            let token = signing.sign("alice", 7, b"hash").expect("the token can be signed");
+            let token = signing
+                .sign("alice", 7, b"hash", Issuer::default())
+                .expect("the token can be signed");
             let alice = Some(Caller { username: "alice".to_owned(), revision: 7 });
             assert_eq!(signing.caller(&token), alice, "{method} with {private}");
             if public.is_some() {
                 let verifying = jwt(method, None, public);
                 assert_eq!(verifying.caller(&token), alice, "{method} with {public:?}");
-                assert_eq!(verifying.sign("alice", 7, b"hash"), Err(Error::VerifyOnly));
+                assert_eq!(
+                    verifying.sign("alice", 7, b"hash", Issuer::default()),
+                    Err(Error::VerifyOnly)
+                );
             }
         }
     }
@@ -296,13 +337,19 @@ mod tests {
     #[test]
     fn tampered_or_wrongly_signed_token_is_rejected() {
         let rsa = jwt("RS256", Some("rsa.pem"), None);
-        let token = rsa.sign("alice", 7, b"hash").unwrap();
+        let token = rsa.sign("alice", 7, b"hash", Issuer::default()).unwrap();
         let parts: Vec<&str> = token.split('.').collect();
         let claims = URL_SAFE_NO_PAD.encode(r#"{"revision":7,"username":"root"}"#);
         let alg_none_header = URL_SAFE_NO_PAD.encode(r#"{"alg":"none","typ":"JWT"}"#);
-        let hmac = jwt("HS256", Some("rsa.pub.pem"), None).sign("root", 7, b"hash").unwrap();
-        let other = jwt("RS256", Some("other.pem"), None).sign("root", 7, b"hash").unwrap();
-        let pss = jwt("PS256", Some("rsa.pem"), None).sign("root", 7, b"hash").unwrap();
+        let hmac = jwt("HS256", Some("rsa.pub.pem"), None)
+            .sign("root", 7, b"hash", Issuer::default())
+            .unwrap();
+        let other = jwt("RS256", Some("other.pem"), None)
+            .sign("root", 7, b"hash", Issuer::default())
+            .unwrap();
+        let pss = jwt("PS256", Some("rsa.pem"), None)
+            .sign("root", 7, b"hash", Issuer::default())
+            .unwrap();
         for invalid in [
             format!("{}.{claims}.{}", parts[0], parts[2]),
             format!("{alg_none_header}.{}.{}", parts[1], parts[2]),
@@ -392,12 +439,12 @@ mod tests {
             ttl: Duration::from_secs(60),
         };
         let jwt = Jwt::new(options).unwrap();
-        let token = jwt.sign("alice", 7, b"hash").unwrap();
+        let token = jwt.sign("alice", 7, b"hash", Issuer::default()).unwrap();
         fs::write(&path, "another").unwrap();
         jwt.reload_changed_keys(Instant::now() + RELOAD_INTERVAL);
         wait_for_reload(&jwt);
         assert_eq!(jwt.caller(&token), None);
-        let token = jwt.sign("alice", 7, b"hash").unwrap();
+        let token = jwt.sign("alice", 7, b"hash", Issuer::default()).unwrap();
         fs::write(&path, "").unwrap();
         jwt.reload_changed_keys(Instant::now() + 2 * RELOAD_INTERVAL);
         wait_for_reload(&jwt);
@@ -416,7 +463,7 @@ mod tests {
         // The good token must not expire during a long run.
         let ttl = Duration::from_hours(24 * 365);
         let jwt = Jwt::new(JwtOptions { ttl, ..options("HS256", Some("ec.pem"), None) }).unwrap();
-        let valid = jwt.sign("alice", 7, b"hash").unwrap();
+        let valid = jwt.sign("alice", 7, b"hash", Issuer::default()).unwrap();
         let claims = valid.split('.').nth(1).and_then(|part| URL_SAFE_NO_PAD.decode(part).ok());
         let seeds = [valid.clone().into_bytes(), claims.unwrap()];
         let words =

@@ -35,6 +35,7 @@ pub use after_apply::SavedTokens;
 pub use config::{AuthConfig, JwtOptions, TokenKind};
 use credentials::fingerprint;
 pub use credentials::{Credentials, HasCredentials, NoCredentials};
+pub use jwt::Issuer;
 use jwt::{Claims, Jwt};
 pub use key::KeyError;
 pub use passwords::Passwords;
@@ -47,6 +48,7 @@ const TOKEN_RANDOM_BYTES: usize = 64;
 pub struct Auth {
     users: Arc<Users>,
     tokens: TokenProvider,
+    issuer: Issuer,
     /// Hashes and checks passwords.
     pub passwords: Passwords,
     /// Signs tokens.
@@ -107,10 +109,16 @@ impl TokenKeys {
 
 impl Auth {
     /// `users` is the replicated state that the applier changes.
-    pub fn new(tokens: TokenProvider, config: &AuthConfig, users: Arc<Users>) -> Self {
+    pub fn new(
+        tokens: TokenProvider,
+        config: &AuthConfig,
+        users: Arc<Users>,
+        issuer: Issuer,
+    ) -> Self {
         Self {
             users,
             tokens,
+            issuer,
             passwords: Passwords::new(config.bcrypt_cost),
             signing: WorkerPool::new("tokens", 1, 0),
         }
@@ -186,7 +194,7 @@ impl Auth {
             }
             TokenProvider::Jwt(jwt) => {
                 let claims = jwt.verify(token)?;
-                (!claims.has_other_password(&self.users)).then_some(claims.caller)
+                (!claims.has_other_password(&self.users, self.issuer)).then_some(claims.caller)
             }
         }
     }
@@ -209,7 +217,8 @@ impl Auth {
                 index >= applied && tokens.lock().lookup_user(prefix, now()).is_none()
             }),
             TokenProvider::Jwt(_) => Claims::unverified(text).is_some_and(|claims| {
-                claims.caller.revision > self.revision() && claims.has_other_password(&self.users)
+                claims.caller.revision > self.revision()
+                    && claims.has_other_password(&self.users, self.issuer)
             }),
         }
     }
@@ -280,7 +289,8 @@ impl Auth {
                 let hash = password.hash.filter(|_| password.revision == revision);
                 let hash = hash.ok_or(Error::AuthOldRevision)?;
                 let jwt = Arc::clone(jwt);
-                self.signing.run(move || jwt.sign(&username, revision, &hash)).await?
+                let issuer = self.issuer;
+                self.signing.run(move || jwt.sign(&username, revision, &hash, issuer)).await?
             }
         }
     }
@@ -316,6 +326,29 @@ mod tests {
             .expect("the rows are valid")
     }
 
+    #[test]
+    fn other_hash_at_the_same_revision_is_tolerated_only_from_a_peer() {
+        let directory = tempfile::tempdir().unwrap();
+        let key = directory.path().join("key");
+        std::fs::write(&key, "secret").unwrap();
+        let jwt = Jwt::new(JwtOptions {
+            sign_method: "HS256".to_owned(),
+            private_key: Some(key),
+            public_key: None,
+            ttl: Duration::from_secs(60),
+        })
+        .unwrap();
+        let users = Users::new(store_with_root());
+        let local = Issuer { cluster_id: u64::MAX, member_id: 1 };
+        let is_rejected = |issuer| {
+            let token = jwt.sign("root", users.revision(), b"other", issuer).unwrap();
+            jwt.verify(&token).unwrap().has_other_password(&users, local)
+        };
+        let peer = Issuer { member_id: 2, ..local };
+        let stranger = Issuer { cluster_id: 7, ..peer };
+        assert_eq!([local, stranger, peer].map(is_rejected), [true, true, false]);
+    }
+
     async fn signed_concurrently() {
         let directory = tempfile::tempdir().expect("the temporary directory can be created");
         let key = directory.path().join("key");
@@ -332,6 +365,7 @@ mod tests {
             TokenProvider::new(&config).expect("the signing key is valid"),
             &config,
             users,
+            Issuer::default(),
         );
         let busy = auth.passwords.occupy(passwords::tests::threads()).await;
         let (gate, opened) = std::sync::mpsc::channel::<()>();

@@ -13,7 +13,7 @@ use etched_apply::applier::{self, Applier};
 use etched_apply::state::ReplicatedState;
 use etched_apply::users::Users;
 use etched_audit::Audit;
-use etched_authentication::{Auth, TokenProvider};
+use etched_authentication::{Auth, Issuer, TokenProvider};
 use etched_cluster::conf_change;
 use etched_cluster::member::Member;
 use etched_cluster::state::Cluster;
@@ -216,6 +216,7 @@ pub fn boot<D: Disk>(
         None => getrandom::u64().expect("the OS random source is available"),
     };
     let ids = IdGenerator::new(member_id, boot);
+    let issuer = Issuer { cluster_id, member_id: member_id.get() };
     let pins = disk.pins().cloned().unwrap_or_default();
     let segments = log.wal.needed_segments();
     // The closure of `new_cyclic` cannot return an error.
@@ -233,7 +234,7 @@ pub fn boot<D: Disk>(
                 reader: state.reader.clone(),
                 hub: Arc::clone(&state.hub),
                 wakes: Arc::new(StreamWakers::new(network_threads)),
-                auth: Arc::new(Auth::new(tokens, &config.auth, Arc::clone(&state.users))),
+                auth: Arc::new(Auth::new(tokens, &config.auth, Arc::clone(&state.users), issuer)),
                 cluster: SharedCluster::new(Arc::clone(&state.cluster)),
                 leases: Arc::new(Leases::new(Arc::clone(&state.lessor), network_threads)),
                 store: Arc::new(Store::new(
