@@ -57,6 +57,25 @@ func TestBackupRestoreOfSeveralMembersRequiresTheBumpThatItPrints(t *testing.T) 
 	b.refuses(t, "pass each the same --bump-revision "+bump, "restore", restore("--mark-compacted")...)
 	b.refuses(t, "--mark-compacted required", "restore", restore("--bump-revision", bump, "--mark-compacted=false")...)
 	require.Contains(t, b.must(t, "restore", restore("--bump-revision", bump)...), "raised the revision by "+bump)
-	require.Contains(t, b.must(t, "restore", restore("--bump-revision", "2")...), "watches may miss events")
+	b.refuses(t, "pass each member --bump-revision "+bump, "restore", restore("--bump-revision", "2")...)
 	require.Contains(t, b.must(t, "restore", restore("--bump-revision", "0", "-w", "json")...), `"bumpRevision":0`)
+}
+
+func TestSecondRestoreNeedsAHigherBumpExceptForALateMember(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	src, b := sourceOf(t, harness.Etched), inFolder(t)
+	putNumbered(src, "key", 5)
+	b.visit(t, src)
+	from := func(revision string, flags ...string) []string {
+		return append(flags, "--timeline", b.timelines(t)[0].Timeline, "--revision", revision, "--bump-revision", fmt.Sprint(bumpMargin))
+	}
+	restored := b.restored(t, from("5")...)
+	restored.Put("later", "1")
+	b.visit(t, restored)
+	several := []string{"--initial-cluster", "default=http://localhost:2380,other=http://localhost:2381"}
+	data := []string{"--data-dir", filepath.Join(t.TempDir(), "data")}
+	b.refuses(t, "watches would miss events", "restore", append(from("4", several...), data...)...)
+	b.refuses(t, "watches would miss events", "restore", from("5", data...)...)
+	require.Contains(t, b.must(t, "restore", append(from("5", several...), data...)...), "restored late")
 }

@@ -28,7 +28,7 @@ func TestSuggestedCommandsQuotePathsAndIPv6URLs(t *testing.T) {
 	server.Stop(t)
 	parent := t.TempDir()
 	data := filepath.Join(parent, "my data")
-	require.Contains(t, server.Refused(t, "--data-dir="+data, "--initial-cluster-state=existing"), "FILE --data-dir '"+data+"' as")
+	require.Contains(t, server.Refused(t, "--data-dir="+data, "--initial-cluster-state=existing"), "FILE --data-dir '"+data+"' --bump-revision")
 	require.NoError(t, os.RemoveAll(data))
 	require.NoError(t, os.Rename(server.DataDir, data))
 	require.Contains(t, server.Refused(t, "--data-dir="+parent), "--data-dir='"+data+"';")

@@ -1,7 +1,7 @@
 //! Opens a backup and maps timestamps to revisions.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use etched_mvcc::Revision;
 
@@ -30,6 +30,8 @@ pub struct Backup {
     pub lost: BTreeMap<TimelineName, Millis>,
     /// The highest revision of any timeline, including those that are not selected.
     pub highest_revision: i64,
+    /// The compact revisions of the bases of all timelines. A restore with a bump starts at its compact revision.
+    pub compact_revisions: BTreeSet<i64>,
     /// The timeline name that was passed to [`Self::select_timeline`], if any.
     selected_timeline: Option<String>,
 }
@@ -88,7 +90,17 @@ impl Backup {
         }
         let highest_revision =
             timelines.iter().map(Timeline::highest_revision).max().unwrap_or_default();
-        Ok(Self { repository, timelines, orphans, lost, highest_revision, selected_timeline: None })
+        let bases = timelines.iter().flat_map(|timeline| &timeline.bases);
+        let compact_revisions = bases.map(|base| base.floor).collect();
+        Ok(Self {
+            repository,
+            timelines,
+            orphans,
+            lost,
+            highest_revision,
+            compact_revisions,
+            selected_timeline: None,
+        })
     }
 
     /// Lists the repository again.

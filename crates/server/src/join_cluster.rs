@@ -75,9 +75,9 @@ pub(crate) fn refuse_without_peers(config: &Config) -> Result<(), StartError> {
     Err(StartError::Bootstrap(format!(
         "the data of this server is missing: there is no data in {}, --initial-cluster-state is existing, and \
          --initial-cluster names no other member to join. Check --data-dir, and that its volume is mounted. If the \
-         data is lost, run etchedutl snapshot restore FILE --data-dir {} as the server's user and with its --name, \
-         --initial-cluster, --initial-advertise-peer-urls and --wal-dir, or start an empty server with \
-         --initial-cluster-state new",
+         data is lost, run etchedutl snapshot restore FILE --data-dir {} --bump-revision 1000000000 --mark-compacted \
+         as the server's user and with its --name, --initial-cluster, --initial-advertise-peer-urls and --wal-dir, or \
+         start an empty server with --initial-cluster-state new",
         config.data_dir.display(),
         etched_system::shell_quote(&config.data_dir)
     )))

@@ -45,14 +45,24 @@ pub(super) fn choose(
              {MARGIN} above the backup's highest revision, so that no watch misses events. A bump of 0 keeps the revision"
         )),
         None => Ok(default),
-        Some(bump) => {
-            if (1..=highest.abs_diff(revision)).contains(&bump) {
-                eprintln!(
-                    "warning: the backup has revision {highest}, so watches may miss events after this restore; unless \
-                     other members already use this bump, restore all with --bump-revision {default}"
-                );
-            }
+        Some(bump) if !(1..=highest.abs_diff(revision)).contains(&bump) => Ok(bump),
+        Some(bump)
+            if members > 1 && has_started_at(backup, revision.saturating_add_unsigned(bump)) =>
+        {
+            eprintln!(
+                "warning: a cluster has already started with this revision and bump. That is right for a member that \
+                 is restored late. If you restore all members again, use --bump-revision {default}"
+            );
             Ok(bump)
         }
+        Some(_) => Err(format!(
+            "the backup has revision {highest}, so watches would miss events after this restore: pass each member \
+             --bump-revision {default}. A bump of 0 keeps the revision"
+        )),
     }
+}
+
+/// Whether the backup has seen a cluster that a restore has raised to `revision`.
+fn has_started_at(backup: &Backup, revision: i64) -> bool {
+    backup.compact_revisions.contains(&revision)
 }

@@ -152,7 +152,7 @@ impl Damage {
                 "{reason}. First check that the right volumes are mounted. A single server cannot repair \
                  itself.{salvage} If the data is lost, move {dir} away, and restore a snapshot or a backup: etchedutl \
                  snapshot restore FILE --data-dir {dir}, or etchedutl backup restore --from PLACE --data-dir {dir}. \
-                 Add --bump-revision 1000000000 --mark-compacted to either restore command, because clients may \
+                 Add --bump-revision 1000000000 --mark-compacted to snapshot restore, because clients may \
                  remember later revisions. Also add the server's --name, --initial-cluster and \
                  --initial-advertise-peer-urls{wal}"
             );
