@@ -184,6 +184,53 @@ func TestLossEndsWithTheOriginalVolumeButNotWithARestoreOfTheEmptyStore(t *testi
 	b.must(t, "status")
 }
 
+func TestLossOutlastsARestoreOfWhatTheEmptyServerWrote(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	b, first, second := inFolder(t), sourceOf(t, harness.Etched), sourceOf(t, harness.Etched)
+	putNumbered(first, "old", 20)
+	b.visit(t, first)
+	putNumbered(second, "new", 3)
+	b.visit(t, second)
+	lost := b.abandoned(t)
+	require.Len(t, lost, 1)
+
+	right := b.copied(t)
+	right.visit(t, right.restored(t, "--timeline", lost[0], "--revision", "15"))
+	right.must(t, "status")
+
+	b.visit(t, b.restored(t, "--timeline", b.timelines(t)[1].Timeline, "--revision", "3"))
+	require.Equal(t, lost, b.abandoned(t))
+}
+
+func TestBackupFindsAnOutdatedVolumeOfARestoredCluster(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	b, first := inFolder(t), sourceOf(t, harness.Etched)
+	putNumbered(first, "old", 3)
+	b.visit(t, first)
+	data := filepath.Join(t.TempDir(), "data")
+	b.must(t, "restore", append([]string{"--data-dir", data}, singleMember...)...)
+	restored := caseOn(t, harness.Start(t, harness.Etched, "--data-dir", data))
+	b.visit(t, restored)
+	putNumbered(restored, "copied", 3)
+	restored.Server.Stop(t)
+	outdated := filepath.Join(t.TempDir(), "data")
+	require.NoError(t, exec.Command("cp", "-a", data, outdated).Run())
+	restored.Server.Restart(t)
+	putNumbered(caseOn(t, restored.Server), "lost", 3)
+	b.visit(t, restored)
+	b.must(t, "status")
+
+	// A restore of the same state is deliberate.
+	again := b.copied(t)
+	again.visit(t, again.restored(t, "--revision", fmt.Sprint(bumpMargin+7), "--bump-revision", "0"))
+	again.must(t, "status")
+
+	b.visit(t, caseOn(t, harness.Start(t, harness.Etched, "--data-dir", outdated)))
+	b.refuses(t, lostData, "status")
+}
+
 func TestBackupReportsNoLossIfTheClusterHadNoKeys(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)

@@ -28,6 +28,8 @@ pub(crate) enum Note {
     Abandoned,
     /// The cluster left this timeline without a loss, or the loss was resolved. `Abandoned` takes precedence.
     Released,
+    /// A restore created this timeline's cluster, which had this raft term when the timeline began.
+    Restored { term: u64 },
 }
 
 impl fmt::Display for Note {
@@ -41,6 +43,7 @@ impl fmt::Display for Note {
             Self::Base(base) => write!(f, "base-{base}"),
             Self::Abandoned => f.write_str("abandoned.zst"),
             Self::Released => f.write_str("released.zst"),
+            Self::Restored { term } => write!(f, "restored-{term}.zst"),
         }
     }
 }
@@ -52,6 +55,7 @@ impl Note {
         Some(match (kind, rest.split_once('-')) {
             ("abandoned", None) if rest.is_empty() => Self::Abandoned,
             ("released", None) if rest.is_empty() => Self::Released,
+            ("restored", None) => Self::Restored { term: rest.parse().ok()? },
             ("pruned", None) => Self::Pruned(main_revision(rest)?),
             ("skipped", Some((first, last))) => {
                 Self::Skipped { first: first.parse().ok()?, last: main_revision(last)? }
@@ -76,7 +80,11 @@ impl Note {
             Self::Pruned(last) => Some((0, last)),
             Self::Skipped { first, last } | Self::Stored { first, last } => Some((first, last)),
             Self::Base(base) => Some((base.floor.max(1), base.revision)),
-            Self::Next { .. } | Self::Previous { .. } | Self::Abandoned | Self::Released => None,
+            Self::Next { .. }
+            | Self::Previous { .. }
+            | Self::Abandoned
+            | Self::Released
+            | Self::Restored { .. } => None,
         }
     }
 
@@ -151,6 +159,7 @@ mod tests {
             ("stored-3-9.zst", Note::Stored { first: 3, last: 9 }),
             ("abandoned.zst", Note::Abandoned),
             ("released.zst", Note::Released),
+            ("restored-1002.zst", Note::Restored { term: 1002 }),
         ] {
             assert_eq!((Note::parse(name), &*note.to_string()), (Some(note), name));
         }

@@ -9,7 +9,7 @@ use super::RunError;
 use super::active_timeline::ActiveTimeline;
 use super::bases::BaseScheduler;
 use super::cluster::{ClusterError, Observation, Session};
-use super::origin::{judge_earlier, release_returned};
+use super::origin::{judge_earlier, record_restore, release_returned};
 use super::small_pieces::SmallPieces;
 use crate::backup::Backup;
 use crate::changes::KeyRange;
@@ -186,6 +186,7 @@ pub(super) async fn open(
             report.warn_on_note_error(backup.record_timeline_start(name, now.time).await);
         }
     }
+    record_restore(repository, name, session, now).await?;
     let writer =
         Writer::new(repository.clone(), name, Revision::start_of(now.revision + 1), now.time);
     Ok(ActiveTimeline::new(name, writer, now))

@@ -13,8 +13,9 @@ use super::cluster::{ClusterError, Observation, Session};
 use crate::backup::Backup;
 use crate::error::Error;
 use crate::format::{BaseContent, Fingerprint};
-use crate::names::TimelineName;
+use crate::names::{Base, TimelineName};
 use crate::notes::Note;
+use crate::repository::Repository;
 use crate::snapshot::base_name;
 use crate::timeline::Timeline;
 
@@ -36,10 +37,11 @@ pub(super) async fn judge_earlier(
         candidates.retain(|timeline| timeline.name != last.name);
         candidates.push(last);
     }
-    let is_restored = is_restored(session, now).await?;
+    let log_start = log_start(session, now).await?;
+    let is_outdated = candidates.last().is_some_and(|last| is_outdated_copy(last, now, log_start));
     let mut lost = Vec::new();
     // A restore deliberately discards what came after its source. Whatever the source had lost is still lost.
-    let mut is_discarded = is_restored;
+    let mut is_discarded = is_restored(now, log_start) && !is_outdated;
     for timeline in candidates.iter().rev() {
         let fingerprint = last_fingerprint(backup, timeline).await?;
         let is_held = holds(session, now, fingerprint.as_ref()).await?;
@@ -47,7 +49,8 @@ pub(super) async fn judge_earlier(
         if has_keys && !is_held && !is_discarded {
             lost.push(timeline.name);
         }
-        is_discarded &= !is_held;
+        is_discarded =
+            is_discarded && !is_held && !may_be_source(timeline, session, log_start).await?;
     }
     for timeline in backup.timelines.iter().filter(|timeline| !timeline.bases.is_empty()) {
         let notes = &timeline.notes;
@@ -88,12 +91,49 @@ fn abandoned(backup: &Backup) -> Vec<&Timeline> {
     backup.abandoned().into_iter().filter_map(|old| find(old.name)).collect()
 }
 
-/// Whether a tool created the cluster from existing data. Each revision after the first takes one raft entry.
-async fn is_restored(session: &Session, now: &Observation) -> Result<bool, ClusterError> {
+/// Notes that a restore created the cluster of a new timeline, if that is so.
+pub(super) async fn record_restore(
+    repository: &Repository,
+    name: TimelineName,
+    session: &Session,
+    now: &Observation,
+) -> Result<(), RunError> {
+    if is_restored(now, log_start(session, now).await?) {
+        Note::Restored { term: now.raft_term }.store(repository, name).await?;
+    }
+    Ok(())
+}
+
+/// Returns the lowest revision at which the cluster's raft log can have begun. Each later revision took one entry.
+async fn log_start(session: &Session, now: &Observation) -> Result<i64, ClusterError> {
     let (revision, entries) = session.revision_and_raft_index().await?;
     // Use the lower revision. Behind a load balancer, the member that counted the entries may lag.
-    let writes = revision.min(now.revision).abs_diff(1);
-    Ok(now.raft_term > RESTORED_TERM_MIN || writes + START_ENTRIES > entries)
+    Ok(revision.min(now.revision).saturating_sub_unsigned(entries.saturating_sub(START_ENTRIES)))
+}
+
+/// Whether a tool created the cluster from existing data.
+const fn is_restored(now: &Observation, log_start: i64) -> bool {
+    now.raft_term > RESTORED_TERM_MIN || log_start > 1
+}
+
+/// Whether the cluster went back to an earlier state of `last`, with the raft log of the restore that began `last`.
+fn is_outdated_copy(last: &Timeline, now: &Observation, log_start: i64) -> bool {
+    let has_same_restore = |note: &Note| matches!(note, Note::Restored { term } if term.abs_diff(now.raft_term) < RESTORED_TERM_MIN / 2);
+    let spans_first_base = |base: &Base| (log_start..now.revision).contains(&base.revision);
+    last.name.cluster == now.cluster_id
+        && last.notes.iter().any(has_same_restore)
+        && last.bases.first().is_some_and(spans_first_base)
+        && now.revision < last.highest_revision()
+}
+
+/// Whether the restored data may come from `timeline`. A restored key that is newer than its end proves the opposite.
+async fn may_be_source(
+    timeline: &Timeline,
+    session: &Session,
+    log_start: i64,
+) -> Result<bool, ClusterError> {
+    let end = timeline.highest_revision();
+    Ok(end > 1 && session.unchanged_key(log_start).await?.is_none_or(|kv| kv.mod_revision <= end))
 }
 
 /// Whether the cluster had the keys of a fingerprint. After a revision bump, it has them at its compact revision.
