@@ -285,7 +285,7 @@ chart
 - name: ETCD_PEER_TRUSTED_CA_FILE
   value: /etc/etcd/peer/ca.crt
 {{- end }}
-{{- if eq (include "etched.peerSource" .) "generated" }}
+{{- if include "etched.usesGeneratedSecret" . }}
 {{- /* This CA has signed only one certificate. Comparing addresses would reject a restarted pod until DNS caches expire. */}}
 - name: ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION
   value: "true"

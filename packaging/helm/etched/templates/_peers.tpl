@@ -100,3 +100,10 @@ new
 {{- printf "auth.peer: the Secret %s is missing, or is for another clusterDomain. The members would not trust a new certificate. See \"Peers\" in the chart's README." (include "etched.generatedSecret" .) | fail -}}
 {{- end -}}
 {{- end -}}
+
+{{/* Not empty if the peers use the generated certificate, also if its Secret is named in auth.peer.existingSecret. */}}
+{{- define "etched.usesGeneratedSecret" -}}
+{{- $source := include "etched.peerSource" . -}}
+{{- $isNamed := and (eq $source "given") (eq .Values.auth.peer.existingSecret (include "etched.generatedSecret" .)) -}}
+{{- if or (eq $source "generated") $isNamed }}true{{ end -}}
+{{- end -}}

@@ -81,7 +81,7 @@ spec:
           secret:
             secretName: {{ include "etched.certificateSecret" (list $ .) }}
             # Allow the pod's group to read the private key. Without `fsGroup`, the files belong to root.
-            defaultMode: {{ ($.Values.podSecurityContext | default dict).fsGroup | empty | and (eq . "peer") (eq (include "etched.peerSource" $) "generated") | ternary "0444" "0440" }}
+            defaultMode: {{ ($.Values.podSecurityContext | default dict).fsGroup | empty | and (eq . "peer") (include "etched.usesGeneratedSecret" $ | empty | not) | ternary "0444" "0440" }}
         {{- end }}
   {{- if .Values.persistence.enabled }}
   volumeClaimTemplates:
