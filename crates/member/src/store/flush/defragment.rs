@@ -117,7 +117,11 @@ async fn defragment(state: Arc<MemberState>, is_manual: bool) -> Result<(), Erro
             let _ = file.free_in_steps();
         }
     };
-    state.lifecycle.threads.spawn("defragment", work)?;
+    let spawned = state.lifecycle.threads.spawn("defragment", work);
+    if spawned.is_err() && state.store.flush.is_stopping() {
+        return Err(Error::Stopped);
+    }
+    spawned?;
     receiver.await.map_err(|_| Error::Stopped)?
 }
 
@@ -203,7 +207,13 @@ fn copy_in_steps(raft: &RaftHandle, store: &Store, is_manual: bool) -> Result<Re
         }
         throttle.begin_slice();
     }
-    Ok(copy.finish(|| store.sync_commit(store.storage.applied().index))?)
+    let mut is_log_open = true;
+    let finished = copy.finish(|| {
+        is_log_open = store.sync_commit(store.storage.applied().index);
+        is_log_open
+    });
+    // A member closes its WAL when it stops or restarts on a snapshot. That is not a failure of the database.
+    if is_log_open { Ok(finished?) } else { Err(Error::Stopped) }
 }
 
 /// Frees the replaced file by truncating it in throttled steps. Waits a limited time for readers in other processes. If
@@ -253,6 +263,19 @@ mod tests {
             }
             drop(reader);
         });
+    }
+
+    #[test]
+    fn defragment_on_a_stopped_member_does_not_blame_the_disk() {
+        let parts =
+            testing::start_as(&SimDisk::new(), testing::config()).expect("the member starts");
+        let member = testing::with_member(parts, async |member, _| member);
+        let copied = copy_in_steps(&member.raft, &member.store, true).map(drop);
+        assert!(matches!(copied, Err(Error::Stopped)), "{copied:?}");
+        member.lifecycle.threads.join();
+        let runtime = tokio::runtime::Builder::new_current_thread().build();
+        let called = runtime.expect("the runtime starts").block_on(run(member));
+        assert!(matches!(called, Err(Error::Stopped)), "{called:?}");
     }
 
     fn store(disk: &SimDisk) -> Storage {
