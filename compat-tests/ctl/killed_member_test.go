@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -35,6 +36,10 @@ func TestDatabaseOfKilledMemberIsRefusedUntilCleanStop(t *testing.T) {
 		require.Contains(t, stderr, "etchedutl recover '"+data+"' --apply")
 
 		src.Server.Restart(t)
+		// etcd serves before it handles signals. Until it notifies systemd, SIGTERM kills it.
+		harness.Within(t, time.Minute, "the end of the start", func() bool {
+			return len(src.Server.Lines("notifying init daemon")) > 0
+		})
 		src.Server.Stop(t)
 		for _, command := range commands {
 			etchedutlOutput(t, command...)
