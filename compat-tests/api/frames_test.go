@@ -72,6 +72,17 @@ func TestEveryStreamHasTheFramesOfEtcd(t *testing.T) {
 	withAndWithoutGzip(t, func(c *Case, gzip bool) { frames.Streams(c, c.Server.Client, gzip, c.Note) })
 }
 
+// With TLS, etcd uses another HTTP/2 server, which cuts even small messages into several frames.
+func TestStreamsOverTLSHaveTheFramesOfPlainEtcd(t *testing.T) {
+	OnBoth(t, func(c *Case) {
+		address := c.Server.Client
+		if !c.Server.Real() {
+			address = "https://" + address
+		}
+		frames.Streams(c, address, false, c.Note)
+	}, bothOnOne, "--auto-tls")
+}
+
 func TestNarrowWindowCutsOneMessageAtATime(t *testing.T) {
 	OnBoth(t, func(c *Case) { frames.NarrowWindow(c, c.Server.Client) })
 }

@@ -5,6 +5,7 @@ package frames
 import (
 	"bytes"
 	"compress/gzip"
+	"crypto/tls"
 	"encoding/binary"
 	"fmt"
 	"io"
@@ -29,7 +30,7 @@ const (
 	wideWindow  = 1 << 30
 )
 
-// Conn is a connection with plain HTTP/2.
+// Conn is an HTTP/2 connection. It uses TLS if its address starts with `https://`.
 type Conn struct {
 	t       testing.TB
 	socket  net.Conn
@@ -53,8 +54,12 @@ func Dial(t testing.TB, address string) *Conn {
 
 // DialNarrow opens a connection that extends its window by `grant` bytes, and only when the window is used up.
 func DialNarrow(t testing.TB, address string, grant int) *Conn {
-	socket, err := net.Dial("tcp", address)
+	hostAndPort, hasTLS := strings.CutPrefix(address, "https://")
+	socket, err := net.Dial("tcp", hostAndPort)
 	require.NoError(t, err)
+	if hasTLS {
+		socket = tls.Client(socket, &tls.Config{InsecureSkipVerify: true, NextProtos: []string{"h2"}})
+	}
 	t.Cleanup(func() { socket.Close() })
 	_, err = io.WriteString(socket, http2.ClientPreface)
 	require.NoError(t, err)
