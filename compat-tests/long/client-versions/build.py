@@ -14,6 +14,7 @@ for Python, in ../../python/etcd3.txt.
 """
 
 import argparse
+import glob
 import json
 import os
 import re
@@ -103,6 +104,22 @@ def rust(folder: str, program: str = "client") -> list[str]:
     return [os.path.join(target, "debug", "examples", program)]
 
 
+def erlang_application(folder: str) -> list[str]:
+    """eetcd and its libraries come from Debian's package of RabbitMQ, which is unpacked but not installed."""
+    if shutil.which("erlc") is None:
+        raise NotToBeHad("[needs erlc]")
+    made = os.path.join(folder, "erlang")
+    plugins = os.path.join(made, "usr", "lib", "rabbitmq", "lib", "*", "plugins")
+    if not glob.glob(plugins):
+        os.makedirs(made, exist_ok=True)
+        fetch("apt-get", "download", "rabbitmq-server", cwd=made)
+        fetch("dpkg-deb", "--extract", *glob.glob(os.path.join(made, "*.deb")), made, cwd=made)
+    libraries = [path for name in ("eetcd", "gun", "cowlib") for path in glob.glob(f"{plugins}/{name}-*/ebin")]
+    compile_with("erlc", "-Werror", "-o", made, "faults_application.erl", cwd="erlang")
+    # One scheduler that does not spin leaves the CPUs to the servers.
+    return ["erl", "+S", "1", "+sbwt", "none", "-noshell", "-pa", made, *libraries, "-s", "faults_application", "main"]
+
+
 def listed(name: str, make: Callable[..., list[str]], *arguments: str) -> dict[str, str | list[str]]:
     """An entry of the list: how the client is run, or why it is missing."""
     print(f"making {name}", flush=True)
@@ -119,6 +136,7 @@ def applications(folder: str, python: str, languages: list[str]) -> None:
         "java": lambda: java_application(folder),
         "node": lambda: node(folder, "application"),
         "rust": lambda: rust(folder, "application"),
+        "erlang": lambda: erlang_application(folder),
     }
     with open(os.path.join(folder, "applications.json"), "w", encoding="utf-8") as file:
         json.dump([listed(language, makers[language]) for language in languages], file, indent=1)
@@ -129,7 +147,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     parser.add_argument("folder")
     parser.add_argument("python")
-    parser.add_argument("--applications", nargs="+", choices=("python", "java", "node", "rust"))
+    parser.add_argument("--applications", nargs="+", choices=("python", "java", "node", "rust", "erlang"))
     options = parser.parse_args()
     folder = os.path.realpath(options.folder)
     os.makedirs(folder, exist_ok=True)

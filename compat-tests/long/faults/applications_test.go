@@ -59,7 +59,9 @@ type library struct {
 	// language is the name of its program. The client of the JSON gateway is part of this test.
 	language, title string
 	hasOneEndpoint  bool
-	unsupported     []string
+	// cannotLogIn is whether the library fails at every server with authentication, also at etcd.
+	cannotLogIn bool
+	unsupported []string
 }
 
 var libraries = []library{
@@ -67,6 +69,8 @@ var libraries = []library{
 	{language: "java", title: "jetcd"},
 	{language: "node", title: "Node.js etcd3", unsupported: []string{"waiter"}},
 	{language: "rust", title: "Rust etcd-client"},
+	// It calls Status before it logs in.
+	{language: "erlang", title: "eetcd", hasOneEndpoint: true, cannotLogIn: true},
 	{language: "json", title: "JSON gateway", hasOneEndpoint: true},
 }
 
@@ -225,6 +229,9 @@ func startApplications(c *cluster, programs map[string]*program) *applicationSet
 // establish starts the applications of some libraries, and waits until their holdings work or have ended.
 func (ts *applicationSet) establish(programs map[string]*program, isChosen func(library) bool) {
 	for _, l := range libraries {
+		if l.cannotLogIn && ts.c.row.hasPassword {
+			continue
+		}
 		if p := programs[l.language]; isChosen(l) && (p != nil || l.language == "json") {
 			ts.start(l, p, ts.c.clientEndpoints()[:1])
 			if !l.hasOneEndpoint {

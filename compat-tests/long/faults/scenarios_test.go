@@ -3,7 +3,7 @@ package faults
 // The scenarios that applications go through, and their tests. A play has four clusters at once: etcd and etched, with
 // and without passwords.
 //
-//	ETCHED_FAULTS_LANGUAGES  some of python,java,node,rust; the client of the JSON gateway always plays
+//	ETCHED_FAULTS_LANGUAGES  some of python,java,node,rust,erlang; the client of the JSON gateway always plays
 
 import (
 	"cmp"
@@ -46,7 +46,7 @@ func TestApplicationsSurviveFailuresAsOnEtcd(t *testing.T) {
 			scenarios = append(scenarios, scenario{row: r})
 		}
 	}
-	runScenarios(t, scenarios, "applications", "python", "java", "node", "rust")
+	runScenarios(t, scenarios, "applications", "python", "java", "node", "rust", "erlang")
 }
 
 // This selection needs no compiler for its clients, and leaves nothing to luck. A short log makes its snapshot cheap.
