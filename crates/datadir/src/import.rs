@@ -28,9 +28,17 @@ pub const REVISION_MAX: i64 = etched_mvcc::Revision::MAIN_MAX / 2;
 
 /// Returns the options for creating a database file that an import will fill.
 pub fn options() -> Options {
+    options_with(FillLimits::DEFAULT)
+}
+
+/// Like [`options`], with other limits.
+pub fn options_with(fill: FillLimits) -> Options {
     Options {
-        unsynced_bytes: FillLimits::DEFAULT.sync_bytes,
+        // Half of the cache buffers writes, and a commit fills a quarter of that buffer.
+        cache_bytes: 8 * fill.commit_bytes,
+        unsynced_bytes: fill.sync_bytes,
         write_behind: true,
+        fill,
         ..Options::default()
     }
 }

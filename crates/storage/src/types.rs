@@ -264,6 +264,10 @@ impl FillLimits {
         sync_bytes: 16 << 20,
         index_bytes: 256 << 20,
     };
+    /// For a file that is filled beside a running member, whose memory limit must also cover these buffers. The
+    /// allocator keeps freed commits for a second, so large commits cost many times their size.
+    pub const LEAN: Self =
+        Self { commit_bytes: 256 << 10, commit_rows: 2048, sync_bytes: 2 << 20, ..Self::DEFAULT };
     /// For tests.
     pub const SMALL: Self = Self {
         commit_bytes: 4 << 10,

@@ -35,7 +35,7 @@ use etched_datadir::takeover::{DiskSource, members};
 use etched_failpoints::{Failpoint, hit};
 use etched_metrics::received;
 use etched_mvcc::IndexLoader;
-use etched_storage::{Applied, BlockChecksums, Durability, Options, Storage};
+use etched_storage::{Applied, BlockChecksums, Durability, FillLimits, Options, Storage};
 use etched_transport::SnapshotBody;
 use etched_wal::SnapshotMark;
 use etched_wal::disk::{Disk, DiskFile, OpenMode, PinnedDisk};
@@ -257,7 +257,8 @@ impl<D: Disk> StoreBuilder<'_, D> {
         let began = Instant::now();
         let commit_started = Cell::new(began);
         let sums = BlockChecksums::default();
-        let options = Options { checksums: Some(sums.clone()), ..import::options() };
+        let options =
+            Options { checksums: Some(sums.clone()), ..import::options_with(FillLimits::LEAN) };
         let (storage, _) = (self.open)(store, options).map_err(ImportError::from)?;
         let member_source = if members.is_some() { Members::Replaced } else { Members::Kept };
         import::fill(Some(&storage), member_source, &mut indexing, &mut |_| (), |import| {
