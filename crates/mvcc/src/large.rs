@@ -66,7 +66,8 @@ pub struct LargeRange {
     pin: Option<RevisionPin>,
     /// The live store. Set only while `core` is a frozen copy.
     live: Option<Arc<Core>>,
-    _keeps_index: Arc<()>,
+    /// Set while `pin` is.
+    keeps_index: Option<Arc<()>>,
 }
 
 /// Part of a [`LargeRange`].
@@ -98,7 +99,7 @@ impl LargeRange {
         pin: RevisionPin,
     ) -> Result<Self, Error> {
         let mut range = Self {
-            _keeps_index: Arc::clone(&core.partial_reads),
+            keeps_index: Some(Arc::clone(&core.partial_reads)),
             core,
             request,
             revision,
@@ -144,12 +145,18 @@ impl LargeRange {
     }
 
     /// Stops blocking compaction. After this call, a compaction above the response's revision makes further reads fail
-    /// with [`Error::Compacted`].
+    /// with [`Error::Compacted`], and a release of the index makes them fail with [`Error::Released`].
     pub fn unpin(&mut self) {
         self.pin = None;
+        self.keeps_index.take();
         if let Some(live) = self.live.take() {
             self.core = live;
         }
+    }
+
+    pub(crate) fn move_to(&mut self, core: Arc<Core>) {
+        self.unpin();
+        self.core = core;
     }
 
     /// If this response is blocking a compaction, switches to a frozen copy of the store, so that both the response and
@@ -170,7 +177,7 @@ impl LargeRange {
     /// scattered in storage and `scattered` is false.
     ///
     /// # Errors
-    /// [`Error::Compacted`] after [`LargeRange::unpin`]; [`Error::Records`].
+    /// [`Error::Compacted`] and [`Error::Released`] after [`LargeRange::unpin`]; [`Error::Records`].
     pub fn window(&self, bytes_max: usize, scattered: bool) -> Result<Option<Window>, Error> {
         let (tree, _pin) = self.pinned_tree()?;
         if self.request.keys_only {
@@ -181,7 +188,7 @@ impl LargeRange {
         let (keys, next) = self.visit(&tree, bytes_max, |_, entry, len| {
             slots.push(RecordSlot::new(entry.revision(), end, len));
             end += field_len(len);
-        });
+        })?;
         drop(tree);
         RecordSlot::sort(&mut slots);
         if !scattered && is_scattered(&slots, self.core.records.scan_gap_max()) {
@@ -213,7 +220,7 @@ impl LargeRange {
         tree: &'a Tree,
         bytes_max: usize,
         mut take: impl FnMut(&'a [u8], Entry, usize),
-    ) -> (usize, Bytes) {
+    ) -> Result<(usize, Bytes), Error> {
         let mut keys = 0;
         let mut bytes = 0;
         let mut last: &[u8] = &[];
@@ -233,8 +240,15 @@ impl LargeRange {
             take(key, entry, len);
             ControlFlow::Continue(())
         });
-        assert!(keys > 0, "the index has as many keys at a revision as were measured there");
-        (keys, [last, &[0]].concat().into())
+        if keys == 0 {
+            // The range has moved to a store with another history, such as that of a restored cluster.
+            assert!(
+                self.pin.is_none(),
+                "the index has as many keys at a revision as were measured there"
+            );
+            return Err(Error::Released);
+        }
+        Ok((keys, [last, &[0]].concat().into()))
     }
 
     fn keys_only_window(&self, tree: &Tree, bytes_max: usize) -> Result<Window, Error> {
@@ -244,7 +258,7 @@ impl LargeRange {
             bytes_max = bytes_max.min(LEASED_WINDOW_MAX);
             self.visit(tree, bytes_max, |_, entry, _| {
                 leased.extend(entry.has_lease().then_some(entry))
-            });
+            })?;
         }
         let mut leases = keys_only::leases(&self.core, leased.into_iter())?.into_iter();
         let mut blocks = Vec::new();
@@ -263,7 +277,7 @@ impl LargeRange {
             }
             block.put_slice(&field_header(len).0[..field_header(len).1]);
             kv.encode_into(&mut block);
-        });
+        })?;
         blocks.push(block.freeze());
         Ok(Window { blocks, keys, next })
     }

@@ -47,7 +47,7 @@ impl Reader {
         Self { core }
     }
 
-    /// Frees the index of a store that is being replaced, unless a [`LargeRange`] or a [`RangeStream`] still needs it.
+    /// Frees the index of a store that is being replaced, unless a pinned [`LargeRange`] still needs it.
     /// The writer and the watch hub must no longer use the store.
     ///
     /// Reads that are running finish. Later reads fail with [`Error::Released`], and the methods that count or list
@@ -176,7 +176,17 @@ impl Reader {
         request: &RangeRequest,
         max_request_bytes: usize,
     ) -> Result<RangeStream, Error> {
-        RangeStream::new(Arc::clone(&self.core), request, max_request_bytes)
+        RangeStream::new(&self.core, request, max_request_bytes)
+    }
+
+    /// Makes a stream read its next chunks from this store, which has replaced the one that it began in.
+    pub fn adopt_stream(&self, stream: &mut RangeStream) {
+        stream.move_to(&self.core);
+    }
+
+    /// Like [`Self::adopt_stream`]. The range is [unpinned](LargeRange::unpin).
+    pub fn adopt_range(&self, range: &mut LargeRange) {
+        range.move_to(Arc::clone(&self.core));
     }
 
     /// Serves a transaction for which [`check::is_read_only`](crate::check::is_read_only) is true, at one revision.

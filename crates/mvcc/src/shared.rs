@@ -51,7 +51,7 @@ pub(crate) struct Core {
     pub(crate) sections: Mutex<Sections>,
     pub(crate) records: Arc<dyn Records>,
     frozen: Mutex<Vec<Weak<Self>>>,
-    /// Each response that will return to the index for its next part holds a clone.
+    /// Each pinned [`LargeRange`](crate::LargeRange) holds a clone.
     pub(crate) partial_reads: Arc<()>,
     /// Set under the write lock, when the index is replaced by an empty one.
     is_released: AtomicBool,

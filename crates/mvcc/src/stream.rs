@@ -1,6 +1,6 @@
 //! RangeStream: a range that is sent in chunks, all of one revision.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use etched_proto::etcdserverpb::RangeRequest;
@@ -53,10 +53,10 @@ impl Chunk {
 /// Serves a range in chunks of about a given size, all at one revision.
 ///
 /// The chunks are in key order, regardless of the request's sort target. The stream holds no pin between chunks and
-/// remembers only the next key, so a compaction above its revision ends the stream.
+/// remembers only the next key, so a compaction above its revision ends the stream. It does not keep the store open.
 #[derive(Debug, Clone)]
 pub struct RangeStream {
-    core: Arc<Core>,
+    core: Weak<Core>,
     /// The request, with `key`, `limit` and `revision` set for the next chunk.
     request: RangeRequest,
     /// Number of keys that may still be sent.
@@ -65,12 +65,11 @@ pub struct RangeStream {
     header_revision: i64,
     target_bytes: usize,
     done: bool,
-    _keeps_index: Arc<()>,
 }
 
 impl RangeStream {
     pub(crate) fn new(
-        core: Arc<Core>,
+        core: &Arc<Core>,
         request: &RangeRequest,
         target_bytes: usize,
     ) -> Result<Self, Error> {
@@ -88,8 +87,7 @@ impl RangeStream {
         request.sort_target = SortTarget::Key as i32;
         let header_revision = current;
         Ok(Self {
-            _keeps_index: Arc::clone(&core.partial_reads),
-            core,
+            core: Arc::downgrade(core),
             request,
             remaining,
             sent: 0,
@@ -99,15 +97,21 @@ impl RangeStream {
         })
     }
 
+    pub(crate) fn move_to(&mut self, core: &Arc<Core>) {
+        self.core = Arc::downgrade(core);
+    }
+
     /// Returns the next chunk, with `prefix` bytes before its keys. None after the last one.
     ///
     /// # Errors
-    /// [`Error::Compacted`] if the revision was compacted since the last chunk; [`Error::Records`].
+    /// [`Error::Compacted`] if the revision was compacted since the last chunk; [`Error::Records`];
+    /// [`Error::Released`].
     pub fn next_chunk(&mut self, prefix: usize) -> Result<Option<Chunk>, Error> {
         if self.done {
             return Ok(None);
         }
-        let (tree, _pin) = self.pinned_tree()?;
+        let core = self.core.upgrade().ok_or(Error::Released)?;
+        let (tree, _pin) = self.pinned_tree(&core)?;
         let chunk = if self.request.count_only {
             let count = tree.count(range::keys(&self.request), self.request.revision) as i64;
             Chunk {
@@ -116,24 +120,24 @@ impl RangeStream {
                 ..Chunk::with_prefix(prefix, 0)
             }
         } else {
-            self.read(&tree, prefix)?
+            self.read(&core, &tree, prefix)?
         };
         self.done = chunk.final_revision.is_some();
         Ok(Some(chunk))
     }
 
     /// Returns the index, if the revision can still be read.
-    fn pinned_tree(&self) -> Result<(Tree, RevisionPin), Error> {
-        let shared = self.core.indexed()?;
+    fn pinned_tree(&self, core: &Core) -> Result<(Tree, RevisionPin), Error> {
+        let shared = core.indexed()?;
         let revision = resolve(self.request.revision, shared.current, shared.compact_revision)?;
-        Ok((shared.tree.clone(), self.core.pins.pin(revision)))
+        Ok((shared.tree.clone(), core.pins.pin(revision)))
     }
 
-    fn read(&mut self, tree: &Tree, prefix: usize) -> Result<Chunk, Error> {
+    fn read(&mut self, core: &Core, tree: &Tree, prefix: usize) -> Result<Chunk, Error> {
         let selection = range::select(tree, &self.request, self.request.revision, false);
         let visited = selection.len();
         let counted = selection.count();
-        let (mut chunk, last_key) = self.records(selection, prefix)?;
+        let (mut chunk, last_key) = self.records(core, selection, prefix)?;
         let more = visited > chunk.keys;
         self.sent += chunk.keys as i64;
         self.remaining -= chunk.keys as i64;
@@ -157,10 +161,15 @@ impl RangeStream {
 
     /// Reads the records of a chunk, stopping at the key limit or at about twice the target size. Also returns the last
     /// key.
-    fn records(&self, selection: Selection, prefix: usize) -> Result<(Chunk, Bytes), Error> {
+    fn records(
+        &self,
+        core: &Core,
+        selection: Selection,
+        prefix: usize,
+    ) -> Result<(Chunk, Bytes), Error> {
         let limit = usize::try_from(self.request.limit).unwrap_or(usize::MAX);
         if self.request.keys_only || selection.len() == 0 {
-            return chunk_from_kvs(self.core.range_response(&self.request, selection)?.kvs, prefix);
+            return chunk_from_kvs(core.range_response(&self.request, selection)?.kvs, prefix);
         }
         let revisions = selection.revisions(&self.request);
         let mut keys = 0;
@@ -173,12 +182,13 @@ impl RangeStream {
             fits
         };
         let keys = selection.lens().iter().take(limit).take_while(&mut fits).count();
-        self.copy_into_chunk(&revisions[..keys], &selection.lens()[..keys], prefix)
+        self.copy_into_chunk(core, &revisions[..keys], &selection.lens()[..keys], prefix)
     }
 
     /// Reads the records at `revisions`, whose sizes are `lens`, directly into a new chunk. Also returns the last key.
     fn copy_into_chunk(
         &self,
+        core: &Core,
         revisions: &[Revision],
         lens: &[u32],
         prefix: usize,
@@ -196,7 +206,7 @@ impl RangeStream {
         chunk.keys = slots.len();
         chunk.kvs.put_bytes(0, end);
         RecordSlot::sort(&mut slots);
-        copy_records(&self.core, &slots, &mut |at, bytes| {
+        copy_records(core, &slots, &mut |at, bytes| {
             chunk.kvs[prefix + at..][..bytes.len()].copy_from_slice(bytes);
         })?;
         let last = Kv::from_record(Revision::default(), &chunk.kvs[prefix + end - last..])?;

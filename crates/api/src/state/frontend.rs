@@ -56,9 +56,12 @@ impl Frontend {
         member: Arc<MemberState>,
         certificates: impl Fn() -> Vec<Certificates> + Send + Sync + 'static,
     ) -> Arc<Self> {
-        let shared = Arc::new(Shared::new(&member, Box::new(certificates)));
-        let first = Current { api: Api::new(member, 0, &shared), is_open: false, has_ended: false };
-        Arc::new(Self { shared, current: watch::Sender::new(first) })
+        Arc::new_cyclic(|frontend| {
+            let shared = Arc::new(Shared::new(frontend.clone(), &member, Box::new(certificates)));
+            let first =
+                Current { api: Api::new(member, 0, &shared), is_open: false, has_ended: false };
+            Self { shared, current: watch::Sender::new(first) }
+        })
     }
 
     /// Switches to the run that has started on a snapshot. Calls keep waiting until [`Self::open`].

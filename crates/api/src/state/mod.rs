@@ -15,8 +15,8 @@ pub(crate) mod memory;
 pub(crate) mod progress_budget;
 
 use std::ops::Deref;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use etched_member::repair::corruption::PEER_HASHES_MAX;
@@ -56,6 +56,8 @@ pub struct Api {
 
 /// The settings, budgets and counters that belong to the connections rather than to one run.
 pub struct Shared {
+    /// The owner of this value.
+    pub(super) frontend: Weak<Frontend>,
     pub config: Config,
     pub budgets: Budgets,
     /// Number of open watch streams.
@@ -163,8 +165,13 @@ impl Api {
 }
 
 impl Shared {
-    fn new(member: &MemberState, certificate_expiries: Box<CertificateExpiries>) -> Self {
+    fn new(
+        frontend: Weak<Frontend>,
+        member: &MemberState,
+        certificate_expiries: Box<CertificateExpiries>,
+    ) -> Self {
         Self {
+            frontend,
             config: Config::clone(&member.config),
             budgets: member.raft.budgets,
             watch_streams: AtomicUsize::new(0),

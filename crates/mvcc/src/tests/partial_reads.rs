@@ -257,14 +257,33 @@ fn released_index_fails_reads_instead_of_finding_nothing() {
 }
 
 #[test]
-fn index_is_not_released_under_an_unfinished_response() {
+fn only_a_pinned_range_keeps_the_index_from_being_released() {
     let reader = with_keys(10).store.reader();
     let mut range = large(&reader, &everything());
-    range.unpin();
+    let mut stream = reader.range_stream(&everything(), 1000).unwrap();
     reader.release_index();
     assert!(range.window(1000, true).unwrap().is_some());
-    let mut stream = reader.range_stream(&everything(), 1000).unwrap();
-    drop(range);
+    range.unpin();
     reader.release_index();
-    assert_eq!(stream.next_chunk(0).unwrap().unwrap().keys, 10);
+    assert_eq!(range.window(1000, true), Err(crate::Error::Released));
+    assert_eq!(stream.next_chunk(0), Err(crate::Error::Released));
+}
+
+#[test]
+fn unfinished_responses_continue_at_their_revision_in_the_next_store() {
+    let old = with_keys(20).store.reader();
+    let mut range = large(&old, &everything());
+    range.advance(&range.window(1, true).unwrap().unwrap());
+    let rest = range.window(usize::MAX, true).unwrap();
+    let mut stream = old.range_stream(&everything(), 1000).unwrap();
+    stream.next_chunk(0).unwrap();
+    let last = stream.clone().next_chunk(0).unwrap();
+
+    let next = with_keys(30).store.reader();
+    next.adopt_range(&mut range);
+    next.adopt_stream(&mut stream);
+    old.release_index();
+    assert_eq!(old.key_bytes(), 0);
+    assert_eq!(range.window(usize::MAX, true).unwrap(), rest);
+    assert_eq!(stream.next_chunk(0).unwrap(), last);
 }

@@ -21,8 +21,9 @@ use tonic::Status;
 use super::chunked::{self, Sender};
 use super::estimate::Estimate;
 use super::reply::{RESPONSE_BYTES_MAX, read_error, respond};
-use crate::state::Api;
+use crate::spill::SpillFile;
 use crate::state::memory::{MemoryPermit, MemoryPool, PERMIT_TTL, SMALL_BYTES};
+use crate::state::{Api, Shared};
 use crate::v3rpc::read_pool::{on_read_pool, on_read_pool_with_cost};
 use etched_net::grpc::{Framed, PREFIX_LEN};
 use etched_net::origin::{CallContext, CallerId};
@@ -63,9 +64,14 @@ impl Reservation {
     }
 
     /// Converts the reservation to a permit for sending `bytes` in chunks. `bytes` may differ from the estimate.
-    pub(crate) fn into_permit(self, api: &Api, caller: CallerId, bytes: usize) -> MemoryPermit {
+    pub(crate) fn into_permit(
+        self,
+        shared: &Shared,
+        caller: CallerId,
+        bytes: usize,
+    ) -> MemoryPermit {
         match self {
-            Self::Unchunked(_) => api.memory.reads.force_acquire(caller, bytes),
+            Self::Unchunked(_) => shared.memory.reads.force_acquire(caller, bytes),
             Self::Chunked(mut permit) => {
                 permit.resize(bytes);
                 permit
@@ -157,11 +163,11 @@ pub(crate) async fn send_message(
     permit: MemoryPermit,
     mut message: Bytes,
 ) -> Result<Framed, Status> {
-    let task_api = Arc::clone(&api);
+    let spill = api.spill.clone();
     let send = |sender: Sender| async move {
         sender.send(Bytes::copy_from_slice(&message[..PREFIX_LEN])).await?;
         message.advance(PREFIX_LEN);
-        send_all(&task_api, &sender, permit, message).await
+        send_all(&spill, &sender, permit, message).await
     };
     chunked::message(&api.memory, send).await
 }
@@ -172,12 +178,12 @@ pub(crate) async fn send_message(
 /// The client has disconnected, or it reads slowly while other requests wait and the response cannot be spilled to
 /// disk.
 pub(crate) async fn send_all(
-    api: &Arc<Api>,
+    spill: &SpillFile,
     sender: &Sender,
     permit: MemoryPermit,
     data: Bytes,
 ) -> Result<(), Status> {
-    let Some((mut rest, mut permit)) = send_or_spill(api, sender, permit, data).await? else {
+    let Some((mut rest, mut permit)) = send_or_spill(spill, sender, permit, data).await? else {
         return Ok(());
     };
     permit.set_ttl(GRACE_PERIOD);
@@ -195,7 +201,7 @@ pub(crate) async fn send_all(
 
 /// Sends `data`, and spills it to disk if the permit must be released. Returns the remainder if spilling fails.
 pub(crate) async fn send_or_spill(
-    api: &Arc<Api>,
+    spill: &SpillFile,
     sender: &Sender,
     mut permit: MemoryPermit,
     mut data: Bytes,
@@ -206,7 +212,7 @@ pub(crate) async fn send_or_spill(
     if data.is_empty() {
         return Ok(None);
     }
-    let spill = api.spill.clone();
+    let spill = spill.clone();
     let rest = data.clone();
     let bytes = data.len();
     let caller = permit.caller();

@@ -14,12 +14,16 @@
 //! [`PERMIT_TTL`]. Later windows are limited to the amount that the client read in that time. The response's revision
 //! is protected from compaction for [`PIN_TIMEOUT`]. After that, a compaction above the revision makes the response
 //! fail. A physical compaction does not wait for this timeout.
+//!
+//! The same timeout bounds how long a response keeps a database that a snapshot has replaced. After it, the response
+//! continues in the new database.
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use etched_apply::error::Error;
 use etched_mvcc::{LargeRange, Window};
 use etched_proto::raw::{RawRangeResponse, Wire};
 use tokio::time::Instant;
@@ -28,8 +32,8 @@ use tonic::Status;
 use super::buffered_response;
 use super::chunked::{self, Sender};
 use super::reply::{check_length, read_error};
-use crate::state::Api;
 use crate::state::memory::{LARGE_BYTES, MemoryPermit, PERMIT_TTL, POLL_INTERVAL};
+use crate::state::{Api, Frontend};
 use crate::v3rpc::read_pool::on_read_pool_with_cost;
 use etched_net::grpc::{Framed, GzipMessage, PREFIX_LEN};
 use etched_net::origin::{CallContext, CallerId};
@@ -37,7 +41,7 @@ use etched_net::origin::{CallContext, CallerId};
 /// Number of default-sized windows that fit into the memory budget for reads.
 const WINDOWS: usize = 20;
 const WINDOW_BYTES_MAX: usize = 8 << 20;
-/// How long a response can delay a compaction.
+/// How long a response can delay a compaction, or the release of a replaced database.
 const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends a range one window at a time. `revision` goes into the header.
@@ -64,6 +68,7 @@ pub(crate) async fn stream_in_chunks(
     let mut end = BytesMut::with_capacity(16);
     tail.write(&mut end);
     let mut response = WindowedRange {
+        frontend: api.frontend.upgrade().ok_or(Error::Stopped)?,
         api: Arc::clone(&api),
         caller: context.caller,
         remaining: range.bytes(),
@@ -84,6 +89,8 @@ pub(crate) async fn stream_in_chunks(
 }
 
 struct WindowedRange {
+    frontend: Arc<Frontend>,
+    /// The run whose store `range` reads.
     api: Arc<Api>,
     caller: CallerId,
     range: Arc<LargeRange>,
@@ -102,7 +109,14 @@ impl WindowedRange {
     async fn send(&mut self, sender: &Sender, start: Bytes, end: Bytes) -> Result<(), Status> {
         let mut start = Some(start);
         while !self.range.is_done() {
-            let (window, permit) = self.read(sender).await?;
+            let (window, permit) = match self.read(sender).await {
+                Err(_) if self.frontend.has_restarted(self.api.run) => {
+                    let next = self.frontend.serving().await?;
+                    self.move_to(next);
+                    continue;
+                }
+                read => read?,
+            };
             if let Some(start) = start.take() {
                 sender.send(start).await?;
             }
@@ -112,7 +126,7 @@ impl WindowedRange {
             }
         }
         self.range_mut().unpin();
-        sender.send(end).await
+        self.wait_with_pin_timeout(sender.send(end)).await
     }
 
     /// Builds the whole compressed message in memory, because its length must be sent first but is known only at the
@@ -151,8 +165,13 @@ impl WindowedRange {
         mut window: Window,
         mut permit: MemoryPermit,
     ) -> Result<bool, Status> {
+        let bytes = window.blocks.iter().map(Bytes::len).sum();
+        if bytes > self.remaining {
+            // A snapshot has brought another history.
+            return Err(Error::Stopped.into());
+        }
         // A single record may be larger than the window.
-        permit.resize(window.blocks.iter().map(Bytes::len).sum());
+        permit.resize(bytes);
         permit.set_ttl(PERMIT_TTL);
         let mut offset = 0;
         let sent_before = self.sent;
@@ -181,8 +200,8 @@ impl WindowedRange {
 
     /// Reads the next window, and returns it with its memory permit.
     async fn read(&mut self, sender: &Sender) -> Result<(Window, MemoryPermit), Status> {
-        let api = Arc::clone(&self.api);
-        let pool = &api.memory.reads;
+        let frontend = Arc::clone(&self.frontend);
+        let pool = &frontend.memory.reads;
         let max_bytes = self.remaining.min(self.window_max);
         loop {
             // Use smaller windows when many responses are in flight, unless that would cause extra reads.
@@ -238,9 +257,17 @@ impl WindowedRange {
     fn unpin_if_expired(&mut self) {
         if self.began.elapsed() >= PIN_TIMEOUT {
             self.range_mut().unpin();
+            if let Some(next) = self.frontend.try_serving().filter(|api| api.run > self.api.run) {
+                self.move_to(next);
+            }
         } else if self.api.member.space.may_compact_under_readers() {
             self.range_mut().release_compaction();
         }
+    }
+
+    fn move_to(&mut self, next: Arc<Api>) {
+        next.member.reader.adopt_range(self.range_mut());
+        self.api = next;
     }
 
     fn range_mut(&mut self) -> &mut LargeRange {

@@ -3,6 +3,9 @@
 //! A message is handed to the connection whole if the memory budget allows. Otherwise it is sent like other large
 //! responses. If a message can neither stay in memory nor be spilled to disk, it is discarded, and read from the
 //! database again when the client resumes reading.
+//!
+//! Each message is read from the run that serves at that time. As with etcd, a stream therefore continues in a received
+//! snapshot, unless its revision is compacted there.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -44,7 +47,7 @@ pub(crate) async fn range_stream(
         let message: pb::RangeRequest = call.read_single_message(request).await?;
         check::range_stream(&message).map_err(status)?;
         spans::range_stream(&message);
-        let open = |api| open(api, call.context, message.clone(), &credentials);
+        let open = |api| open(&call.frontend, api, call.context, message.clone(), &credentials);
         call.frontend.across_restarts(open).await?
     };
     match call.with_deadline(admitted).await {
@@ -59,6 +62,7 @@ pub(crate) async fn range_stream(
 
 /// Authorizes the range, and starts the task that reads it.
 async fn open(
+    frontend: &Arc<Frontend>,
     api: Arc<Api>,
     context: CallContext,
     message: pb::RangeRequest,
@@ -70,17 +74,16 @@ async fn open(
     }
     let auth_revision = member.authorizer.authorize(credentials, Action::Range(&message))?;
     member.metrics.mvcc_range.inc();
-    let task_api = Arc::clone(&api);
     let messages = if message.sort_target == 0 {
         let stream = member.reader.range_stream(&message, member.config.max_request_bytes);
         let stream = stream.map_err(read_error)?;
         let first = pb::RangeRequest { limit: FIRST_CHUNK_KEYS, ..message.clone() };
         let expected = Estimator::quick(&member.reader).range(&first).response_bytes;
         chunked::spawn(&api.memory, |sender| {
-            send_chunks(task_api, context, stream, expected, sender)
+            send_chunks(Arc::clone(frontend), context, stream, expected, sender)
         })
     } else {
-        stream_sorted(task_api, context, message).await?
+        stream_sorted(&api, context, message).await?
     };
     // All chunks are read at the same revision, so one check of the auth revision covers them all.
     member.authorizer.check_auth_revision(auth_revision)?;
@@ -89,55 +92,81 @@ async fn open(
 
 /// Sends a range in key order. Its first message has about `expected` bytes.
 async fn send_chunks(
-    api: Arc<Api>,
+    frontend: Arc<Frontend>,
     context: CallContext,
     mut stream: RangeStream,
     mut expected: usize,
     sender: Sender,
 ) -> Result<(), Status> {
-    let memory = &api.memory;
+    let memory = &frontend.memory;
     let caller = context.caller;
-    // The header is fixed here, because a message that is read again must have identical bytes. `sent` counts the bytes
-    // of that message that the client has already received.
-    let header = api.member.raft.header(0);
-    let mut sent = 0;
+    // The header is fixed here, because a message that is read again must have identical bytes.
+    let header = frontend.header(0);
+    // The bytes of a discarded message that the client has received, and the length of that message.
+    let mut begun = None;
     loop {
         sender.ready().await?;
-        let reserved = match Reservation::try_acquire(&api, caller, expected) {
-            Some(reserved) => reserved,
-            None => Reservation::Chunked(memory.reads.acquire(caller, expected).await),
-        };
-        let mut next = stream.clone();
-        let compresses = context.compresses;
-        let read = move || {
-            let chunk = next.next_chunk(HEADER_BYTES_MAX).map_err(read_error)?;
-            let chunk = chunk.expect("the stream is not read past its last chunk");
-            let bytes = chunk.kvs.len();
-            let next = chunk.final_revision.is_none().then_some(next);
-            Ok((encoded(frame_chunk(header, chunk).into(), compresses)?, bytes, next, reserved))
-        };
-        let (mut message, bytes, next, reserved) =
-            on_read_pool_with_cost(caller, expected, read).await?;
-        let length = message.len();
+        let read = |api| read_message(api, context, header, stream.clone(), expected);
+        let Message { mut framed, key_bytes, next, reserved } =
+            frontend.across_restarts(read).await??;
+        let length = framed.len();
         // A small chunk is followed by a chunk with twice as many keys, so expect twice the size.
-        expected = bytes.max((2 * bytes).min(api.member.config.max_request_bytes));
-        if sent == 0 && length <= memory.unsent.capacity_for(caller) {
+        expected = key_bytes.max((2 * key_bytes).min(frontend.config.max_request_bytes));
+        if begun.is_none() && length <= memory.unsent.capacity_for(caller) {
             drop(reserved);
-            sender.send(memory.count_unsent(caller, message)).await?;
+            sender.send(memory.count_unsent(caller, framed)).await?;
         } else {
-            message.advance(sent);
-            let permit = reserved.into_permit(&api, caller, length);
+            match begun.take() {
+                Some((sent, announced)) if announced == length => framed.advance(sent),
+                // A snapshot has brought another history.
+                Some(_) => return Err(Error::Stopped.into()),
+                None => {}
+            }
+            let permit = reserved.into_permit(&frontend, caller, length);
             if let Some((rest, _)) =
-                buffered_response::send_or_spill(&api, &sender, permit, message).await?
+                buffered_response::send_or_spill(&frontend.spill, &sender, permit, framed).await?
             {
-                sent = length - rest.len();
+                begun = Some((length - rest.len(), length));
                 continue;
             }
         }
         let Some(next) = next else { return sender.send(END).await };
         stream = next;
-        sent = 0;
     }
+}
+
+/// One message of a range in key order.
+struct Message {
+    framed: Bytes,
+    /// The size of the keys and values before compression.
+    key_bytes: usize,
+    /// The stream after this message, unless it is the last one.
+    next: Option<RangeStream>,
+    reserved: Reservation,
+}
+
+/// Reads the next message of `stream`, which has about `expected` bytes.
+async fn read_message(
+    api: Arc<Api>,
+    CallContext { caller, compresses, .. }: CallContext,
+    header: pb::ResponseHeader,
+    mut stream: RangeStream,
+    expected: usize,
+) -> Result<Message, Status> {
+    let reserved = match Reservation::try_acquire(&api, caller, expected) {
+        Some(reserved) => reserved,
+        None => Reservation::Chunked(api.memory.reads.acquire(caller, expected).await),
+    };
+    let read = move || {
+        api.member.reader.adopt_stream(&mut stream);
+        let chunk = stream.next_chunk(HEADER_BYTES_MAX).map_err(read_error)?;
+        let chunk = chunk.expect("the stream is not read past its last chunk");
+        let key_bytes = chunk.kvs.len();
+        let next = chunk.final_revision.is_none().then_some(stream);
+        let framed = encoded(frame_chunk(header, chunk).into(), compresses)?;
+        Ok(Message { framed, key_bytes, next, reserved })
+    };
+    on_read_pool_with_cost(caller, expected, read).await
 }
 
 fn encoded(message: Framed, compresses: bool) -> Result<Bytes, Status> {
@@ -167,20 +196,20 @@ fn frame_chunk(
 
 /// Serves a range that is not in key order. The whole response is built first, and then sent as several messages.
 async fn stream_sorted(
-    api: Arc<Api>,
+    api: &Arc<Api>,
     context: CallContext,
     request: pb::RangeRequest,
 ) -> Result<Receiver, Status> {
-    let (response, reserved) = read_buffered(&api, context.caller, request).await?;
-    let permit = reserved.into_permit(&api, context.caller, 2 * response.wire_len());
+    let (response, reserved) = read_buffered(api, context.caller, request).await?;
+    let permit = reserved.into_permit(api, context.caller, 2 * response.wire_len());
     let bytes = api.member.config.max_request_bytes;
     let compresses = context.compresses;
     let (messages, permit) =
         on_read_pool(context.caller, move || Ok((split(response, bytes, compresses)?, permit)))
             .await?;
-    let task_api = Arc::clone(&api);
+    let spill = api.spill.clone();
     Ok(chunked::spawn(&api.memory, |sender| async move {
-        buffered_response::send_all(&task_api, &sender, permit, messages).await?;
+        buffered_response::send_all(&spill, &sender, permit, messages).await?;
         sender.send(END).await
     }))
 }

@@ -20,7 +20,6 @@ use etched_authentication::Credentials;
 use etched_member::auth::callers::Authorizer;
 use etched_member::leases::stream::{Renewals, Renewed};
 use etched_member::lifecycle::{Impairment, Lifecycle, Phase};
-use etched_member::raft::interface::handle::RaftHandle;
 use etched_member::spans;
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
@@ -128,9 +127,6 @@ async fn run(
                 if renewals.is_empty() {
                     spans::renewed();
                 }
-                if send(&api.member.raft, &mut renewed, responses).await.is_err() {
-                    return Ok(());
-                }
             }
             Some(error) = give_up(&api.member.config, &api.member.lifecycle, waits_since, awaits_no_leader) => {
                 return Err(error.into());
@@ -149,10 +145,22 @@ async fn run(
                 }
             }
         }
-        if let Some(next) = next_api {
-            api = next;
-            next_run.set(frontend.serving_after(api.run));
-            renewals.move_to(Arc::clone(&api.member));
+        // A client that does not read can block this forever, so the stream keeps following the runs meanwhile.
+        let mut sending = pin!(send(api.member.raft.header(0), &mut renewed, responses));
+        let sent = loop {
+            if let Some(next) = next_api.take() {
+                api = next;
+                next_run.set(frontend.serving_after(api.run));
+                renewals.move_to(Arc::clone(&api.member));
+            }
+            tokio::select! {
+                biased;
+                sent = &mut sending => break sent,
+                next = &mut next_run => next_api = Some(next),
+            }
+        };
+        if sent.is_err() {
+            return Ok(());
         }
     }
     end.unwrap_or(Ok(()))
@@ -230,12 +238,12 @@ async fn read(
 
 /// Sends the responses in `renewed`, and empties it.
 async fn send(
-    raft: &RaftHandle,
+    header: pb::ResponseHeader,
     renewed: &mut Vec<Renewed>,
     responses: &mut response_stream::Sender,
 ) -> Result<(), Disconnected> {
     for Renewed { id, ttl, revision } in renewed.drain(..) {
-        let header = Some(raft.header(revision));
+        let header = Some(pb::ResponseHeader { revision, ..header });
         responses.push(&pb::LeaseKeepAliveResponse { header, id, ttl }).await?;
     }
     responses.flush().await
