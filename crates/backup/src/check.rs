@@ -126,6 +126,10 @@ pub(crate) struct WriterPosition {
 }
 
 /// Lists a timeline, and checks that its last revision can be restored.
+///
+/// A running backup checks often, so its check lists only the pieces after its base. Its memory would otherwise grow
+/// with the history. A failure is confirmed with all pieces, because a base's snapshot can end earlier than its name
+/// says.
 pub(crate) async fn check(
     repository: &Repository,
     name: TimelineName,
@@ -133,13 +137,15 @@ pub(crate) async fn check(
     written: Option<WriterPosition>,
 ) -> Result<(Timeline, Health), Error> {
     let mut attempts = 1..ATTEMPTS;
+    let mut after = written.map_or(0, |written| written.base);
     loop {
-        let (timeline, pieces) = Timeline::list_with_pieces(repository, name).await?;
+        let (timeline, pieces) = Timeline::list_with_pieces(repository, name, after).await?;
         let pieces = pieces.into_iter().map(|object| (object.name.clone(), object)).collect();
         match (Check { repository, timeline: &timeline, pieces, depth })
             .last_revision(written)
             .await
         {
+            Err(error) if after > 0 && !matches!(error, Error::Storage { .. }) => after = 0,
             Err(Error::Missing { .. } | Error::MissingRevisions { .. } | Error::NoBase)
                 if attempts.next().is_some() => {}
             checked => return checked.map(|health| (timeline, health)),

@@ -63,11 +63,14 @@ impl KeyHashes {
         }
         if let Some(hash) = hash {
             if list.len() == list.capacity() {
-                list.reserve_exact(4 + list.len() / 8);
+                list.reserve_exact(growth_step(list));
             }
             list.insert(at, (id, hash.to_be_bytes()));
             self.sum = self.sum.wrapping_add(hash);
             self.keys += 1;
+        } else if list.capacity() > list.len() + 2 * growth_step(list) {
+            // While keys come and go, each shard would otherwise keep the room for its rarest peak.
+            list.shrink_to_fit();
         }
     }
 
@@ -117,6 +120,11 @@ impl KeyHashes {
     }
 }
 
+/// The number of entries by which a full shard grows.
+const fn growth_step(shard: &[Entry]) -> usize {
+    1 + shard.len() / 8
+}
+
 fn hash(bytes: &[u8]) -> u128 {
     let hash = digest(&SHA256, bytes);
     u128::from_be_bytes(*hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
@@ -124,4 +132,22 @@ fn hash(bytes: &[u8]) -> u128 {
 
 fn digest_of(sum: u128) -> Vec<u8> {
     hash(&sum.to_be_bytes()).to_be_bytes().to_vec()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_follows_the_keys_that_exist_and_not_their_peak() {
+        let mut hashes = KeyHashes::default();
+        for key in 0..1000_u32 {
+            hashes.set(&key.to_be_bytes(), Some(1));
+        }
+        for key in 8..1000_u32 {
+            hashes.set(&key.to_be_bytes(), None);
+        }
+        let room: usize = hashes.shards.iter().map(Vec::capacity).sum();
+        assert!(room <= 10 + 2 * SHARDS as usize, "room for {room} entries");
+    }
 }

@@ -35,29 +35,41 @@ impl Object {
     }
 }
 
-/// Recursively lists the files in `directory`, which is relative to `root`.
-pub(crate) fn files(root: &Path, directory: &str) -> io::Result<Vec<Object>> {
+/// Recursively lists the files in `directory`, which is relative to `root`. Skips the files and directories whose own
+/// name `keep` rejects.
+pub(crate) fn files(
+    root: &Path,
+    directory: &str,
+    keep: &dyn Fn(&str) -> bool,
+) -> io::Result<Vec<Object>> {
     let mut objects = Vec::new();
-    for (name, metadata) in entries(&root.join(directory))? {
+    for (name, metadata) in entries(&root.join(directory), keep)? {
         let name = format!("{directory}/{name}");
         if metadata.is_file() {
             objects.push(Object::from_metadata(name, &metadata)?);
         } else if metadata.is_dir() && name.split('/').count() <= DEPTH_MAX {
-            objects.extend(files(root, &name)?);
+            objects.extend(files(root, &name, keep)?);
         }
     }
     Ok(objects)
 }
 
-/// Lists a directory, omitting temporary files that are still being written. Follows symbolic links.
-pub(crate) fn entries(directory: &Path) -> io::Result<Vec<(String, Metadata)>> {
+/// Lists the names in a directory that `keep` accepts, omitting temporary files that are still being written. Follows
+/// symbolic links.
+pub(crate) fn entries(
+    directory: &Path,
+    keep: &dyn Fn(&str) -> bool,
+) -> io::Result<Vec<(String, Metadata)>> {
     let mut found = Vec::new();
     for entry in if_present(directory, fs::read_dir(directory))?.into_iter().flatten() {
         let Some(entry) = if_present(directory, entry)? else { break };
         let name = entry.file_name().to_string_lossy().into_owned();
         let path = entry.path();
         let is_temporary = name.split_once('#').is_some_and(|(_, end)| end.parse::<u64>().is_ok());
-        if !is_temporary && let Some(metadata) = if_present(&path, fs::metadata(&path))? {
+        if !is_temporary
+            && keep(&name)
+            && let Some(metadata) = if_present(&path, fs::metadata(&path))?
+        {
             found.push((name, metadata));
         }
     }

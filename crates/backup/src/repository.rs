@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::fs::DirBuilder;
+use std::future::ready;
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
@@ -195,11 +196,23 @@ impl Repository {
 
     /// Lists all objects in a directory, recursively.
     pub(crate) async fn objects(&self, directory: &str) -> Result<Vec<Object>, Error> {
+        self.objects_named(directory, |_| true).await
+    }
+
+    /// Like [`Self::objects`], but holds only the objects in memory whose file name `keep` accepts.
+    pub(crate) async fn objects_named(
+        &self,
+        directory: &str,
+        keep: impl Fn(&str) -> bool + Send + 'static,
+    ) -> Result<Vec<Object>, Error> {
         if let Some(root) = self.root.clone() {
             let directory = directory.to_owned();
-            return self.blocking(move || listing::files(&root, &directory)).await;
+            return self.blocking(move || listing::files(&root, &directory, &keep)).await;
         }
-        let objects = self.store.list(Some(&Path::from(directory))).map_ok(|object| Object {
+        let listed = self.store.list(Some(&Path::from(directory)));
+        let kept =
+            listed.try_filter(move |object| ready(object.location.filename().is_none_or(&keep)));
+        let objects = kept.map_ok(|object| Object {
             name: object.location.into(),
             bytes: object.size,
             stored: object.last_modified.timestamp_millis(),
@@ -215,7 +228,7 @@ impl Repository {
         let is_marker =
             |name: &str| matches!(name, ".keep" | ".bzEmpty" | ".emptyFolderPlaceholder");
         if let Some(root) = self.root.clone() {
-            let top = self.blocking(move || listing::entries(&root)).await?;
+            let top = self.blocking(move || listing::entries(&root, &|_| true)).await?;
             let has_objects = top.iter().any(|(name, entry)| !entry.is_dir() && !is_marker(name));
             let names = top.into_iter().filter(|(_, entry)| entry.is_dir()).map(|(name, _)| name);
             return Ok((names.collect(), has_objects));

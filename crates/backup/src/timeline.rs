@@ -35,26 +35,31 @@ pub struct Span {
 
 impl Timeline {
     pub(crate) async fn list(repository: &Repository, name: TimelineName) -> Result<Self, Error> {
-        Ok(Self::list_with_pieces(repository, name).await?.0)
+        Ok(Self::list_with_pieces(repository, name, 0).await?.0)
     }
 
-    /// Like `list`, but also returns the object metadata of the pieces.
+    /// Like `list`, but also returns the object metadata of the pieces. Omits the pieces that a restore does not need
+    /// after a base at revision `after`.
     pub(crate) async fn list_with_pieces(
         repository: &Repository,
         name: TimelineName,
+        after: i64,
     ) -> Result<(Self, Vec<Object>), Error> {
+        let changes = format!("{name}/changes");
+        let is_needed =
+            move |file: &str| !file.parse().is_ok_and(|piece: Piece| piece.end.main <= after);
         // List pieces last, so that the listing includes every piece that a note refers to or that follows the last
         // base.
         let notes = Note::list(repository, name).await?;
         let bases = parse_names(&repository.objects(&format!("{name}/bases")).await?);
         let states = parse_names(&repository.objects(&format!("{name}/states")).await?);
-        let mut objects = repository.objects(&format!("{name}/changes")).await?;
+        let mut objects = repository.objects_named(&changes, is_needed).await?;
         let mut timeline =
             Self { name, bases, pieces: parse_names(&objects), states, notes, auth_time: None };
         timeline.add_noted_bases(repository).await?;
         if timeline.missing().is_some() {
             // A listing taken during a merge may miss both the small pieces and the merged one.
-            objects = repository.objects(&format!("{name}/changes")).await?;
+            objects = repository.objects_named(&changes, is_needed).await?;
             timeline.pieces = parse_names(&objects);
         }
         Ok((timeline, objects))

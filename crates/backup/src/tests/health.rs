@@ -4,6 +4,7 @@ use etched_mvcc::Revision;
 
 use super::cluster::{Cluster, FIRST};
 use super::{NAME, directory, open, run, time, write_base, write_changes};
+use crate::check::{CheckDepth, WriterPosition, check};
 use crate::fingerprint::KeyHashes;
 use crate::format::Fingerprint;
 use crate::prune::prune_at;
@@ -105,5 +106,28 @@ fn last_revision_before_gap_is_kept_for_daily_retention() {
             prune_at(&open(&repository).await.0, keep, false, time(100_000)).await.unwrap();
             assert_eq!(open(&repository).await.1.newest_base(40).is_ok(), is_kept, "{days} days");
         }
+    });
+}
+
+#[test]
+fn check_of_a_running_backup_holds_only_the_pieces_after_its_base() {
+    let (_directory, repository) = directory();
+    let cluster = Cluster::new(200);
+    run(async {
+        write_base(&repository, &cluster, 20, 1).await.unwrap();
+        let mut writer = Writer::new(repository.clone(), NAME, Revision::start_of(21), time(20));
+        write_changes(&mut writer, &cluster, 200, 3).await.unwrap();
+        write_base(&repository, &cluster, 150, 1).await.unwrap();
+        let written = Some(WriterPosition { base: 150, end: writer.start(), note: None });
+        let checked = |written| check(&repository, NAME, CheckDepth::Contents, written);
+
+        let (whole, expected) = checked(None).await.unwrap();
+        let (recent, health) = checked(written).await.unwrap();
+        assert_eq!(health, expected);
+        assert_eq!(recent.pieces, whole.chain(Revision::start_of(151)));
+        assert!(2 * recent.pieces.len() < whole.pieces.len());
+
+        repository.delete(&format!("{NAME}/changes/{}", recent.pieces[0])).await.unwrap();
+        assert!(matches!(checked(written).await, Err(Error::MissingRevisions { first: 151, .. })));
     });
 }
