@@ -62,6 +62,8 @@ type sample struct {
 	revision, compacted int64
 	visits              int64
 	values              [gaugeCount]int64
+	// sawSnapshot is whether the member has been sending a snapshot since the previous sample.
+	sawSnapshot bool
 }
 
 var errTooShort = errors.New("the run is too short to judge")

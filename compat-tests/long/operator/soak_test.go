@@ -119,6 +119,7 @@ type soak struct {
 
 	samples        []sample
 	visits         atomic.Int64
+	sawSnapshot    atomic.Bool
 	savedSnapshots int64
 	// backupGaps are the log lines about revisions that the backup has missed while a member was spared.
 	backupGaps []string
@@ -189,6 +190,7 @@ func (s *soak) spare(until time.Time) {
 	m := s.spared
 	spared, dir := m.run.Load(), m.volume.dir
 	defer s.background("the samples", func(ctx context.Context) { s.record(ctx, spared.Pid(), dir) })()
+	defer s.background("the snapshots", func(ctx context.Context) { s.watchSnapshots(ctx, spared.Pid()) })()
 	defer s.background("the visitors", func(ctx context.Context) {
 		every(ctx, visitInterval, func() {
 			if s.visit(ctx, m, s.anonymousTLS) == nil {

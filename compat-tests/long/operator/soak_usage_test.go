@@ -28,7 +28,8 @@ func (s *soak) record(ctx context.Context, member int, dir string) {
 	must(err)
 	start := time.Now()
 	every(ctx, sampleInterval, func() {
-		current := sample{time.Since(start), s.latest.Load(), s.compacted.Load(), s.visits.Load(), s.measure(member, dir)}
+		current := sample{time.Since(start), s.latest.Load(), s.compacted.Load(), s.visits.Load(), s.measure(member, dir),
+			s.sawSnapshot.Swap(false)}
 		s.samples = append(s.samples, current)
 		row := fmt.Sprintf("%.0f,%d,%d", current.elapsed.Seconds(), current.revision, current.compacted)
 		for _, value := range current.values {
@@ -36,6 +37,20 @@ func (s *soak) record(ctx context.Context, member int, dir string) {
 		}
 		_, err := fmt.Fprintln(table, row)
 		must(err)
+	})
+}
+
+// watchSnapshots notices the member's snapshots for clients and for peers, until the context ends. Each has a thread.
+func (s *soak) watchSnapshots(ctx context.Context, member int) {
+	every(ctx, 200*time.Millisecond, func() {
+		threads, err := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/comm", member))
+		must(err)
+		for _, thread := range threads {
+			// The thread may have ended.
+			if name, _ := os.ReadFile(thread); string(name) == "snapshot\n" {
+				s.sawSnapshot.Store(true)
+			}
+		}
 	})
 }
 

@@ -99,7 +99,8 @@ func (s *soak) activities() []activity {
 func (s *soak) evaluate(t *testing.T) {
 	starts := s.logged(s.spared.name, startLine, snapshotLine)
 	activities := s.activities()
-	grown, err := growingGauges(s.samples)
+	corrected, excesses := withoutSnapshotGrowth(s.samples)
+	grown, err := growingGauges(corrected)
 	t.Run("the spared member has started once", func(t *testing.T) { require.Len(t, starts, 1) })
 	t.Run("each activity has happened", func(t *testing.T) {
 		var missing []string
@@ -121,6 +122,7 @@ func (s *soak) evaluate(t *testing.T) {
 		}
 		require.NoError(t, err)
 		require.Empty(t, decliningLoads(s.samples), "this load has fallen below %d %%", loadPercentMin)
+		require.Empty(t, excesses, "snapshots have made the data grow by more than what was written")
 		require.Empty(t, grown, "these grow by more than %d %%", growthPercentMax)
 	})
 }
