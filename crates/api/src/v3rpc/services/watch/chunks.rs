@@ -12,8 +12,6 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 const EVENTS: u32 = 11;
 /// The typical size of a single-event reply, excluding the event itself.
 const EVENT_OVERHEAD: usize = 48;
-/// A chunk smaller than this is not preallocated, because growing it is cheap.
-const RESERVED_BYTES_MIN: usize = 4 << 10;
 
 /// Replies that are not encoded yet.
 #[derive(Default)]
@@ -50,7 +48,7 @@ impl Chunks {
             }
             capacity += EVENT_OVERHEAD + event.len();
         }
-        if capacity < RESERVED_BYTES_MIN { 0 } else { capacity }
+        capacity
     }
 
     /// Returns the next chunk of about `bytes` bytes, the number of replies that start in it, and the number of events
