@@ -431,6 +431,14 @@ impl Reader {
         Ok(records.into_iter().next().map(|record| record.bytes))
     }
 
+    /// The length of the result of [`Reader::kv_at`], computed from the index. None also if that call would fail.
+    pub fn kv_len_at(&self, key: &[u8], revision: i64) -> Option<usize> {
+        let shared = self.core.indexed().ok()?;
+        let is_kept = (shared.compact_revision..=shared.current).contains(&revision);
+        let entry = shared.tree.at(key, revision).filter(|_| is_kept)?;
+        Some(range::key_only(key, entry).encoded_len() + entry.tail() as usize)
+    }
+
     /// Returns the changes of a range of keys in the main revisions `revisions`, in no particular order. Each key and
     /// each change uses up one of `steps`, and the result is `None` if these run out. Changes may be missing if there
     /// was a compaction.

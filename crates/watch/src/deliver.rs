@@ -1,13 +1,11 @@
 //! Delivers the events of one revision to the matching watchers.
 
-use std::sync::Arc;
-
-use bytes::Bytes;
 use etched_mvcc::RecordsError;
 
 use super::EventStore;
-use super::event::Event;
-use super::outbox::{Events, Item, WakeList};
+use super::event::{Event, Events, MESSAGE_BYTES_MAX};
+use super::outbox::{Item, WakeList};
+use super::positions::Positions;
 use super::slab::{Id, Slab};
 use super::watcher::Watcher;
 
@@ -27,16 +25,7 @@ pub(super) struct Recipients {
 #[derive(Debug)]
 struct Recipient {
     watcher: Id,
-    first: usize,
-    other_positions: Vec<usize>,
-}
-
-/// The most recently encoded event list, reused if the next watcher receives the same events.
-struct LastEvents {
-    prev_kv: bool,
-    first: usize,
-    other_positions: Vec<usize>,
-    events: Events,
+    positions: Positions,
 }
 
 impl Recipients {
@@ -102,17 +91,19 @@ impl Recipients {
     }
 
     /// Queues one response for each watcher. Adds a watcher to `slow_watchers` if its stream is full, or if more than
-    /// [`PREV_KV_READS_MAX`] values would have to be read for it.
+    /// [`PREV_KV_READS_MAX`] values would have to be read for it, or more bytes than `room`.
     pub(super) fn deliver(
         &mut self,
         events: &mut [Event<'_>],
         watchers: &mut Slab<Watcher>,
         history: &dyn EventStore,
+        room: &mut usize,
         slow_watchers: &mut Vec<Id>,
         wakes: &mut WakeList,
     ) -> Result<(), RecordsError> {
         let Some(revision) = events.first().map(|event| event.revision.main) else { return Ok(()) };
-        let mut last_events = None::<LastEvents>;
+        // The latest response, which is reused if the next watcher receives the same events.
+        let mut last = None::<(bool, &Positions, Events)>;
         let mut read = 0;
         for recipient in &self.recipients {
             let watcher =
@@ -123,33 +114,21 @@ impl Recipients {
                 watcher.reported
             );
             let prev_kv = watcher.options.prev_kv;
-            if prev_kv {
-                let missing_prev_kvs = recipient
-                    .positions()
-                    .filter(|position| events[*position].lacks_previous())
-                    .count();
-                if read + missing_prev_kvs > PREV_KV_READS_MAX {
-                    slow_watchers.push(recipient.watcher);
-                    continue;
+            let positions = &recipient.positions;
+            let list = match &last {
+                Some(last) if last.0 == prev_kv && last.1 == positions => last.2.clone(),
+                _ => {
+                    if !recipient.prepare(events, prev_kv, history, &mut read, room)? {
+                        slow_watchers.push(recipient.watcher);
+                        continue;
+                    }
+                    let list = Events::build(events, positions, prev_kv, history)?;
+                    last.insert((prev_kv, positions, list)).2.clone()
                 }
-                read += missing_prev_kvs;
-            }
-            if !last_events
-                .as_ref()
-                .is_some_and(|last_events| last_events.matches(recipient, prev_kv))
-            {
-                let list = recipient.encode_events(events, prev_kv, history)?;
-                last_events = Some(LastEvents {
-                    prev_kv,
-                    first: recipient.first,
-                    other_positions: recipient.other_positions.clone(),
-                    events: list,
-                });
-            }
-            let list = last_events.as_ref().expect("the event list was built above").events.clone();
+            };
             let watch_id = watcher.watch_id;
             let fragment = watcher.options.fragment;
-            let item = Item::Events { watch_id, revision, fragment, events: list };
+            let item = Item::Events { watch_id, revision, fragment, prev_kv, events: list };
             if watcher.outbox.offer(item, wakes) {
                 watcher.skips_progress = true;
                 watcher.reported = revision;
@@ -163,14 +142,10 @@ impl Recipients {
 
 fn add(recipients: &mut Vec<Recipient>, id: Id, watcher: &mut Watcher, position: usize) {
     match recipients.get_mut(watcher.recipient_position) {
-        Some(recipient) if recipient.watcher == id => recipient.other_positions.push(position),
+        Some(recipient) if recipient.watcher == id => recipient.positions.push(position),
         _ => {
             watcher.recipient_position = recipients.len();
-            recipients.push(Recipient {
-                watcher: id,
-                first: position,
-                other_positions: Vec::new(),
-            });
+            recipients.push(Recipient { watcher: id, positions: Positions::one(position) });
         }
     }
 }
@@ -178,35 +153,34 @@ fn add(recipients: &mut Vec<Recipient>, id: Id, watcher: &mut Watcher, position:
 impl Recipient {
     /// Returns the indexes of this watcher's events in the revision.
     fn positions(&self) -> impl Iterator<Item = usize> {
-        std::iter::once(self.first).chain(self.other_positions.iter().copied())
+        self.positions.iter()
     }
 
-    fn encode_events(
+    /// Reads the previous values that this watcher needs, and counts them in `read`. Returns false if its response is
+    /// left to the catch-up thread.
+    fn prepare(
         &self,
         events: &mut [Event<'_>],
         prev_kv: bool,
         history: &dyn EventStore,
-    ) -> Result<Events, RecordsError> {
-        let first = events[self.first].encoded(prev_kv, history)?;
-        if self.other_positions.is_empty() {
-            return Ok(Events::One(first));
+        read: &mut usize,
+        room: &mut usize,
+    ) -> Result<bool, RecordsError> {
+        if prev_kv {
+            let missing = self.positions().filter(|at| events[*at].lacks_previous()).count();
+            if *read + missing > PREV_KV_READS_MAX {
+                return Ok(false);
+            }
+            *read += missing;
         }
-        let mut list: Vec<Bytes> = Vec::with_capacity(1 + self.other_positions.len());
-        list.push(first);
-        for position in &self.other_positions {
-            list.push(events[*position].encoded(prev_kv, history)?);
+        let mut bytes = 0;
+        for position in self.positions() {
+            let event = &mut events[position];
+            if prev_kv && !event.read_previous(history, room)? {
+                return Ok(false);
+            }
+            bytes += event.field_len(prev_kv, history)?;
         }
-        Ok(Events::Many(Arc::new(list)))
-    }
-}
-
-impl LastEvents {
-    fn matches(&self, recipient: &Recipient, prev_kv: bool) -> bool {
-        // Avoid comparing two empty lists, because their dangling pointers make memcmp slow (100 ns).
-        let same_positions = || {
-            self.other_positions.is_empty() && recipient.other_positions.is_empty()
-                || self.other_positions == recipient.other_positions
-        };
-        self.prev_kv == prev_kv && self.first == recipient.first && same_positions()
+        Ok(bytes <= MESSAGE_BYTES_MAX)
     }
 }

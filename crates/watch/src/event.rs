@@ -3,11 +3,20 @@
 //! A record is an encoded `mvccpb.KeyValue`, and a put's event contains these bytes unchanged. Each event is encoded at
 //! most twice, with and without `prev_kv`, for any number of watchers.
 
+use std::sync::Arc;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use etched_mvcc::{Record, RecordsError, Revision};
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
 use super::EventStore;
+use super::positions::Positions;
+
+/// Upper bound on the size of the fields that precede the events of a response.
+pub(super) const HEAD_BYTES_MAX: usize = 64;
+/// The most bytes of events that fit into a gRPC message.
+pub(super) const MESSAGE_BYTES_MAX: usize =
+    if cfg!(test) { 32 << 20 } else { i32::MAX as usize - HEAD_BYTES_MAX };
 
 // Protobuf tag bytes of the mvccpb fields.
 const KV_KEY: u8 = 1 << 3 | 2;
@@ -26,13 +35,22 @@ pub(super) struct Event<'a> {
     record: &'a Record,
     without_prev: Option<Bytes>,
     with_prev: Option<Bytes>,
+    /// The length that `with_prev` would have, if [`Self::field_len`] has looked it up. Otherwise 0.
+    with_prev_len: u32,
     /// Whether a watcher needs the previous value. See [`Self::read_previous`].
     pub(super) needs_previous: bool,
 }
 
 impl<'a> Event<'a> {
     pub(super) const fn new(revision: Revision, record: &'a Record) -> Self {
-        Self { revision, record, without_prev: None, with_prev: None, needs_previous: false }
+        Self {
+            revision,
+            record,
+            without_prev: None,
+            with_prev: None,
+            with_prev_len: 0,
+            needs_previous: false,
+        }
     }
 
     pub(super) fn key(&self) -> &'a [u8] {
@@ -48,9 +66,39 @@ impl<'a> Event<'a> {
         self.with_prev.is_none() && !is_create(self.record)
     }
 
-    /// Reads the previous value ahead, if a watcher needs it.
-    pub(super) fn read_previous(&mut self, history: &dyn EventStore) -> Result<(), RecordsError> {
-        if self.needs_previous { self.encoded(true, history).map(drop) } else { Ok(()) }
+    /// Reads the previous value if it is missing, and subtracts the event's size from `room`. Returns false instead if
+    /// `room` is used up.
+    pub(super) fn read_previous(
+        &mut self,
+        history: &dyn EventStore,
+        room: &mut usize,
+    ) -> Result<bool, RecordsError> {
+        if self.lacks_previous() {
+            if *room == 0 {
+                return Ok(false);
+            }
+            *room = room.saturating_sub(self.encoded(true, history)?.len());
+        }
+        Ok(true)
+    }
+
+    /// The exact size of the event as a field of a response. This neither encodes the event nor reads a value.
+    pub(super) fn field_len(
+        &mut self,
+        prev_kv: bool,
+        history: &dyn EventStore,
+    ) -> Result<usize, RecordsError> {
+        if !prev_kv || is_create(self.record) {
+            return Ok(message_len(encoded_len(self.revision, self.record, None)));
+        }
+        if let Some(event) = &self.with_prev {
+            return Ok(field_len(event));
+        }
+        if self.with_prev_len == 0 {
+            let prev = history.kv_len_at(self.key(), self.revision.main - 1)?;
+            self.with_prev_len = encoded_len(self.revision, self.record, prev) as u32;
+        }
+        Ok(message_len(self.with_prev_len as usize))
     }
 
     /// The encoded event. `prev_kv` is the key's value at the previous revision, even if one revision changes the key
@@ -75,6 +123,82 @@ impl<'a> Event<'a> {
         let revision = self.revision;
         let record = self.record;
         self.without_prev.get_or_insert_with(|| encode(revision, record, None)).clone()
+    }
+}
+
+/// The events of one response. Watchers that get the same events share them.
+#[derive(Debug, Clone)]
+pub(super) enum Events {
+    One(Revision, Bytes),
+    Many(Arc<(Vec<Revision>, Vec<Bytes>)>),
+    /// The revision and field size of each event of a response that is too large to build. Only an outbox with a spill
+    /// buffer takes these.
+    Unbuilt(Arc<Vec<(Revision, usize)>>),
+}
+
+impl Events {
+    pub(super) fn build(
+        events: &mut [Event<'_>],
+        positions: &Positions,
+        prev_kv: bool,
+        history: &dyn EventStore,
+    ) -> Result<Self, RecordsError> {
+        let mut encode = |position: usize| {
+            let event = &mut events[position];
+            event.encoded(prev_kv, history).map(|encoded| (event.revision, encoded))
+        };
+        Ok(match positions.single().map(&mut encode).transpose()? {
+            Some((revision, event)) => Self::One(revision, event),
+            None => Self::Many(Arc::new(positions.iter().map(encode).collect::<Result<_, _>>()?)),
+        })
+    }
+
+    pub(super) fn measure(
+        events: &mut [Event<'_>],
+        positions: &Positions,
+        prev_kv: bool,
+        history: &dyn EventStore,
+    ) -> Result<Self, RecordsError> {
+        let sizes = positions.iter().map(|position| {
+            let event = &mut events[position];
+            event.field_len(prev_kv, history).map(|size| (event.revision, size))
+        });
+        Ok(Self::Unbuilt(Arc::new(sizes.collect::<Result<_, _>>()?)))
+    }
+
+    /// The encoded events. Empty if they are not built.
+    pub(super) fn built(&self) -> &[Bytes] {
+        match self {
+            Self::One(_, event) => std::slice::from_ref(event),
+            Self::Many(list) => &list.1,
+            Self::Unbuilt(_) => &[],
+        }
+    }
+
+    pub(super) fn into_built(self) -> Vec<Bytes> {
+        match self {
+            Self::One(_, event) => vec![event],
+            Self::Many(list) => {
+                Arc::try_unwrap(list).map_or_else(|list| list.1.clone(), |list| list.1)
+            }
+            Self::Unbuilt(_) => unreachable!("unbuilt events are queued in the spill buffer"),
+        }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        match self {
+            Self::Unbuilt(sizes) => sizes.len(),
+            Self::One(..) | Self::Many(_) => self.built().len(),
+        }
+    }
+
+    /// The revision of each event, and its size as a field of the response.
+    pub(super) fn sizes(&self) -> impl Iterator<Item = (Revision, usize)> {
+        (0..self.count()).map(move |nth| match self {
+            Self::One(revision, event) => (*revision, field_len(event)),
+            Self::Many(list) => (list.0[nth], field_len(&list.1[nth])),
+            Self::Unbuilt(sizes) => sizes[nth],
+        })
     }
 }
 
@@ -109,13 +233,14 @@ fn record_key_end(record: &[u8]) -> usize {
 }
 
 fn encode(revision: Revision, record: &Record, prev: Option<&[u8]>) -> Bytes {
-    let mut out = BytesMut::with_capacity(encoded_len(record, prev));
+    let mut out = BytesMut::with_capacity(encoded_len(revision, record, prev.map(<[u8]>::len)));
     if record.tombstone {
         out.put_slice(&[EVENT_TYPE, DELETE]);
-        let mut kv = BytesMut::from(&record.bytes[..record_key_end(&record.bytes)]);
-        kv.put_u8(KV_MOD_REVISION);
-        encode_varint(revision.main as u64, &mut kv);
-        put_message(&mut out, EVENT_KV, &kv);
+        out.put_u8(EVENT_KV);
+        encode_varint(deleted_kv_len(revision, record) as u64, &mut out);
+        out.put_slice(&record.bytes[..record_key_end(&record.bytes)]);
+        out.put_u8(KV_MOD_REVISION);
+        encode_varint(revision.main as u64, &mut out);
     } else {
         put_message(&mut out, EVENT_KV, &record.bytes);
     }
@@ -125,12 +250,24 @@ fn encode(revision: Revision, record: &Record, prev: Option<&[u8]>) -> Bytes {
     out.freeze()
 }
 
-/// Returns a tight upper bound on the encoded length.
-fn encoded_len(record: &Record, prev: Option<&[u8]>) -> usize {
-    let mod_revision = if record.tombstone { 2 + 11 } else { 0 };
-    let kv = record.bytes.len() + mod_revision;
-    let prev = prev.map_or(0, |prev| 1 + varint_len(prev.len()) + prev.len());
-    1 + varint_len(kv) + kv + prev
+/// Returns the length of the encoded event. `prev` is the length of the previous record.
+fn encoded_len(revision: Revision, record: &Record, prev: Option<usize>) -> usize {
+    let change = if record.tombstone {
+        2 + message_len(deleted_kv_len(revision, record))
+    } else {
+        message_len(record.bytes.len())
+    };
+    change + prev.map_or(0, message_len)
+}
+
+/// The `kv` of a deletion has only the key and the revision.
+fn deleted_kv_len(revision: Revision, record: &Record) -> usize {
+    record_key_end(&record.bytes) + 1 + encoded_len_varint(revision.main as u64)
+}
+
+/// Bytes of a field that holds a message of `len` bytes.
+const fn message_len(len: usize) -> usize {
+    1 + varint_len(len) + len
 }
 
 fn put_message(out: &mut BytesMut, tag: u8, body: &[u8]) {
@@ -141,7 +278,7 @@ fn put_message(out: &mut BytesMut, tag: u8, body: &[u8]) {
 
 /// Bytes of an event as a field of a `WatchResponse`.
 pub(super) const fn field_len(event: &Bytes) -> usize {
-    1 + varint_len(event.len()) + event.len()
+    message_len(event.len())
 }
 
 /// Writes the tag and length prefix of an event field in a `WatchResponse`.

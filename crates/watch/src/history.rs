@@ -38,6 +38,14 @@ pub trait EventStore: Send + Sync {
     /// [`RecordsError`] if the disk fails.
     fn kv_at(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, RecordsError>;
 
+    /// The length of the result of [`EventStore::kv_at`].
+    ///
+    /// # Errors
+    /// [`RecordsError`] if the disk fails.
+    fn kv_len_at(&self, key: &[u8], revision: i64) -> Result<Option<usize>, RecordsError> {
+        Ok(self.kv_at(key, revision)?.map(|kv| kv.len()))
+    }
+
     /// Whether [`EventStore::kv_at`] is likely to wait for a disk.
     fn is_cold(&self) -> bool {
         false
@@ -90,6 +98,10 @@ impl KeyIndex for Reader {
 impl EventStore for Reader {
     fn key_index(&self) -> Option<&dyn KeyIndex> {
         Some(self)
+    }
+
+    fn kv_len_at(&self, key: &[u8], revision: i64) -> Result<Option<usize>, RecordsError> {
+        Ok(self.kv_len_at(key, revision))
     }
 
     fn is_cold(&self) -> bool {

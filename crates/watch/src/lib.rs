@@ -23,7 +23,7 @@
 //! 4. However the client behaves, the events in an outbox never exceed twice its limit plus two revisions. Responses to
 //!    the client's requests are not included, so the caller must check [`Stream::poll_capacity`] before reading the
 //!    next request. [`Hub::set_reserve`] adds capacity that all outboxes share, and [`Hub::enable_spill`] also limits
-//!    the memory used by large revisions.
+//!    the memory used by large revisions. A response that no gRPC message can hold cancels its watcher.
 //! 5. All watchers together stay within the budget of [`Hub::set_watcher_budget`].
 //!
 //! This crate does not use gRPC, a runtime or a clock. Callers provide the threads and timers.
@@ -37,6 +37,8 @@ mod hub;
 mod index;
 mod interval;
 mod outbox;
+mod positions;
+mod reread;
 mod reserve;
 mod slab;
 mod spill;

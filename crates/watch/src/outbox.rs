@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use etched_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use etched_proto::raw::{RawWatchResponse, Wire};
 
-use super::event::field_len;
+use super::event::{Events, HEAD_BYTES_MAX, field_len};
 use super::reserve::Reserve;
 use super::spill::{SpillBuffer, SpillableEvents};
 
@@ -92,17 +92,11 @@ pub(super) enum Item {
         watch_id: i64,
         revision: i64,
         fragment: bool,
+        prev_kv: bool,
         events: Events,
     },
     /// A large response whose events are in the spill buffer, and the revision for its header.
     Spillable(i64, Box<SpillableResponse>),
-}
-
-/// Encoded events. Watchers that get the same events share them.
-#[derive(Debug, Clone)]
-pub(super) enum Events {
-    One(Bytes),
-    Many(Arc<Vec<Bytes>>),
 }
 
 /// A stream's response queue. See the module documentation.
@@ -158,6 +152,11 @@ impl Outbox {
         reserve: Arc<Reserve>,
     ) -> Self {
         Self { limits, spill_buffer, reserve, state: Mutex::default() }
+    }
+
+    /// Whether this outbox takes [`Events::Unbuilt`].
+    pub(super) const fn can_spill(&self) -> bool {
+        self.spill_buffer.is_some()
     }
 
     /// Queues an item, even if the stream is full.
@@ -333,12 +332,13 @@ impl Outbox {
         let cost = item.cost();
         state.events += item.events();
         match (item, &self.spill_buffer) {
-            (Item::Events { watch_id, revision, fragment, events }, Some(spill_buffer))
-                if spill_buffer.accepts(cost) =>
-            {
+            (
+                Item::Events { watch_id, revision, fragment, prev_kv, events },
+                Some(spill_buffer),
+            ) if spill_buffer.accepts(cost) || matches!(events, Events::Unbuilt(_)) => {
                 let limit = if fragment { self.limits.fragment_bytes } else { usize::MAX };
                 for item in
-                    make_spillable(spill_buffer, watch_id, revision, events.as_slice(), limit)
+                    make_spillable(spill_buffer, watch_id, revision, &events, prev_kv, limit)
                 {
                     state.bytes += item.cost();
                     state.queue.push_back(item);
@@ -436,29 +436,13 @@ fn register_waker(slot: &mut Option<Waker>, cx: &Context<'_>) {
     }
 }
 
-impl Events {
-    fn as_slice(&self) -> &[Bytes] {
-        match self {
-            Self::One(event) => std::slice::from_ref(event),
-            Self::Many(events) => events,
-        }
-    }
-
-    fn into_vec(self) -> Vec<Bytes> {
-        match self {
-            Self::One(event) => vec![event],
-            Self::Many(events) => Arc::unwrap_or_clone(events),
-        }
-    }
-}
-
 impl Item {
     /// Returns the number of bytes that this item counts against the outbox limit.
     fn cost(&self) -> usize {
         ITEM_BYTES
             + self.events() * EVENT_BYTES
             + match self {
-                Self::Events { events, .. } => events.as_slice().iter().map(Bytes::len).sum(),
+                Self::Events { events, .. } => events.built().iter().map(Bytes::len).sum(),
                 Self::Spillable(_, response) => response.1.remaining(),
                 Self::Control(..) | Self::Progress { .. } => 0,
             }
@@ -475,7 +459,7 @@ impl Item {
 
     fn events(&self) -> usize {
         match self {
-            Self::Events { events, .. } => events.as_slice().len(),
+            Self::Events { events, .. } => events.count(),
             Self::Spillable(_, response) => response.1.count,
             Self::Control(..) | Self::Progress { .. } => 0,
         }
@@ -499,10 +483,10 @@ impl Item {
                     WatchResponse { header: header(revision), watch_id, ..Default::default() };
                 out.push(RawWatchResponse { head, events: Vec::new() });
             }
-            Self::Events { watch_id, revision, fragment, events } => {
+            Self::Events { watch_id, revision, fragment, events, .. } => {
                 let head =
                     WatchResponse { header: header(revision), watch_id, ..Default::default() };
-                let response = RawWatchResponse { head, events: events.into_vec() };
+                let response = RawWatchResponse { head, events: events.into_built() };
                 if fragment && response.events.len() > 1 && response.wire_len() >= limit {
                     split(response, limit, out);
                 } else {
@@ -522,9 +506,11 @@ impl Item {
 /// toward their size.
 fn split(response: RawWatchResponse, limit: usize, out: &mut Vec<RawWatchResponse>) {
     let head = WatchResponse { fragment: true, ..response.head };
-    for (events, fragment) in fragments(&response.events, limit.saturating_sub(head.wire_len())) {
+    let sizes = response.events.iter().map(field_len);
+    let mut events = response.events.iter().cloned();
+    for (count, _, fragment) in fragments(sizes, limit.saturating_sub(head.wire_len())) {
         let head = WatchResponse { fragment, ..head.clone() };
-        out.push(RawWatchResponse { head, events: events.to_vec() });
+        out.push(RawWatchResponse { head, events: events.by_ref().take(count).collect() });
     }
 }
 
@@ -533,31 +519,36 @@ fn make_spillable(
     spill_buffer: &SpillBuffer,
     watch_id: i64,
     revision: i64,
-    events: &[Bytes],
+    events: &Events,
+    prev_kv: bool,
     limit: usize,
 ) -> impl Iterator<Item = Item> {
-    /// Upper bound on the size of the fields that precede the events. The actual header is not known yet.
-    const HEAD_BYTES_MAX: usize = 64;
-    let handle = spill_buffer.insert(events);
+    let handle = spill_buffer.insert(events, prev_kv);
+    let sizes = events.sizes().map(|(_, size)| size);
     let mut end = 0;
-    fragments(events, limit.saturating_sub(HEAD_BYTES_MAX)).map(move |(events, fragment)| {
-        let range = end..end + events.iter().map(field_len).sum::<usize>();
+    fragments(sizes, limit.saturating_sub(HEAD_BYTES_MAX)).map(move |(count, bytes, fragment)| {
+        let range = end..end + bytes;
         end = range.end;
-        let events = SpillableEvents { handle: Arc::clone(&handle), range, count: events.len() };
+        let events = SpillableEvents { handle: Arc::clone(&handle), range, count };
         let head = WatchResponse { watch_id, fragment, ..Default::default() };
         Item::Spillable(revision, Box::new((head, events)))
     })
 }
 
-/// Splits `events` into runs below `limit` bytes, each paired with whether more follow. A single event is never split.
-fn fragments(mut events: &[Bytes], limit: usize) -> impl Iterator<Item = (&[Bytes], bool)> {
+/// Splits events of these `sizes` into runs below `limit` bytes. Yields the count and the bytes of each run, and whether
+/// more follow. A single event is never split.
+fn fragments(
+    sizes: impl Iterator<Item = usize>,
+    limit: usize,
+) -> impl Iterator<Item = (usize, usize, bool)> {
+    let mut sizes = sizes.peekable();
     std::iter::from_fn(move || {
-        let mut size = 0;
-        let fitting = events.iter().take_while(|event| {
-            size += field_len(event);
-            size < limit
-        });
-        let run = events.split_off(..fitting.count().max(1))?;
-        Some((run, !events.is_empty()))
+        let mut bytes = sizes.next()?;
+        let mut count = 1;
+        while let Some(size) = sizes.next_if(|size| bytes + size < limit) {
+            bytes += size;
+            count += 1;
+        }
+        Some((count, bytes, sizes.peek().is_some()))
     })
 }

@@ -1,12 +1,13 @@
 //! Limits the total memory used by large undelivered responses across all streams.
 //!
 //! ```text
-//! outbox ──large response──> spill buffer, in memory ──over its budget, oldest first──> a file
-//!                                 └──────────────── chunk by chunk ──> client <───────────┘
+//! outbox ──large response──> memory ──over the budget, oldest first──> a file ──full──> the store's history
+//!                              └───────────────── chunk by chunk ──> client <──┴──────────────┘
 //! ```
 //! An outbox must accept a whole revision of any size. It therefore holds only a handle to a large response, so that
 //! the events can be moved to disk even while the message is being sent. Watchers that receive the same events share
-//! one entry.
+//! one entry. A response that is too large to build is read from the history from the start. Only that place is lost in
+//! a compaction, so it is the last resort.
 //!
 //! The catch-up thread spills responses before each round, so it reads events no faster than memory is freed. No thread
 //! waits for a client. Lock order: hub, outbox, spill buffer.
@@ -23,10 +24,14 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHasher};
 
-use crate::event::{field_len, put_field_header};
+use crate::event::{Events, field_len, put_field_header};
+use crate::history::{EventStore, KeyIndex};
+use crate::reread::{Layout, OpenBlocks};
 
 /// Responses up to this size always stay in their outbox, regardless of the number of streams.
 const SMALL_BYTES: usize = 16 << 10;
+/// The events of a revision are never built in memory if they exceed this size.
+const BUILT_BYTES_MAX: usize = 64 << 20;
 
 /// Storage for responses that do not fit in memory. Its methods may block.
 pub trait SpillStore: Debug + Send + Sync {
@@ -56,7 +61,7 @@ pub struct SpillLimits {
     /// A response counts as large if it exceeds this value divided by the number of streams.
     pub outboxes: usize,
     /// When large responses use more memory than this, the oldest are moved to the [`SpillStore`]. If that store is
-    /// full, they stay in memory.
+    /// full, they are read from the history again.
     pub budget: usize,
 }
 
@@ -79,6 +84,7 @@ struct Entries {
     last_number: u64,
     /// The total memory size of `by_number`.
     bytes: usize,
+    open_blocks: OpenBlocks,
 }
 
 #[derive(Debug)]
@@ -97,8 +103,11 @@ struct Entry {
 pub(super) struct Handle {
     entries: Arc<Mutex<Entries>>,
     number: u64,
-    /// The response's bytes in the spill store. Set before the in-memory entry is removed.
+    /// The response's bytes in the spill store. Set before the in-memory entry is removed, if that store has space.
     spilled: OnceLock<Box<dyn SpilledBytes>>,
+    layout: Layout,
+    /// The memory limit for [`Entries::open_blocks`].
+    open_bytes_max: usize,
 }
 
 /// The part of the encoded `WatchResponse.events` field that has not been sent yet.
@@ -120,7 +129,14 @@ impl SpillBuffer {
         bytes > SMALL_BYTES && bytes > self.limits.outboxes / Arc::strong_count(self)
     }
 
-    pub(super) fn insert(&self, events: &[Bytes]) -> Arc<Handle> {
+    /// The size up to which the events of one revision may be built in memory. It is small while the buffer is over its
+    /// budget, so that apply cannot outrun the spilling.
+    pub(super) fn built_bytes_max(&self) -> usize {
+        if self.needs_spill() { SMALL_BYTES } else { self.limits.budget.min(BUILT_BYTES_MAX) }
+    }
+
+    pub(super) fn insert(&self, response: &Events, prev_kv: bool) -> Arc<Handle> {
+        let events = response.built();
         let address = |event: &Bytes| event.as_ptr_range();
         let mut hasher = FxHasher::default();
         events.iter().for_each(|event| address(event).hash(&mut hasher));
@@ -135,8 +151,16 @@ impl SpillBuffer {
         }
         entries.last_number += 1;
         let number = entries.last_number;
-        let spilled = OnceLock::new();
-        let handle = Arc::new(Handle { entries: Arc::clone(&self.entries), number, spilled });
+        let handle = Arc::new(Handle {
+            entries: Arc::clone(&self.entries),
+            number,
+            spilled: OnceLock::new(),
+            layout: Layout::new(response.sizes(), prev_kv),
+            open_bytes_max: self.limits.outboxes.min(BUILT_BYTES_MAX),
+        });
+        if events.is_empty() {
+            return handle;
+        }
         let entry = Entry::new(events, addresses, Arc::downgrade(&handle));
         entries.bytes += entry.memory();
         entries.by_addresses.insert(addresses, number);
@@ -156,11 +180,9 @@ impl SpillBuffer {
         }
         let newest = self.entries.lock().last_number;
         while let Some((number, entry)) = self.oldest_in_excess(newest) {
-            if let Some(handle) = entry.handle.upgrade() {
-                let written = self.store.write(entry.length, &|range| entry.copy(range));
-                // On failure, keep the response in memory. Closing its stream would free nothing, because the client
-                // would request the same events again.
-                let Ok(written) = written else { return };
+            if let Some(handle) = entry.handle.upgrade()
+                && let Ok(written) = self.store.write(entry.length, &|range| entry.copy(range))
+            {
                 handle.spilled.get_or_init(|| written);
             }
             self.entries.lock().remove(number);
@@ -224,9 +246,33 @@ impl Entry {
     }
 }
 
+impl Handle {
+    /// Encodes part of the response from the history.
+    fn reread(
+        &self,
+        range: Range<usize>,
+        history: &(impl EventStore + KeyIndex),
+    ) -> io::Result<Bytes> {
+        let mut out = Vec::with_capacity(range.len());
+        while out.len() < range.len() {
+            let at = range.start + out.len();
+            let Range { start, end } = self.layout.block_at(at);
+            let open = self.entries.lock().open_blocks.take(self.number, start);
+            let block = open.map_or_else(|| self.layout.read_block(at, history), Ok)?;
+            out.extend_from_slice(&block[at - start..end.min(range.end) - start]);
+            if range.end < end {
+                self.entries.lock().open_blocks.put(self.number, start, block, self.open_bytes_max);
+            }
+        }
+        Ok(out.into())
+    }
+}
+
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.entries.lock().remove(self.number);
+        let mut entries = self.entries.lock();
+        entries.remove(self.number);
+        entries.open_blocks.forget(self.number);
     }
 }
 
@@ -247,19 +293,23 @@ impl SpillableEvents {
         Some(entry.copy(self.range.start..self.range.start + max_len.min(self.remaining())))
     }
 
-    /// Like [`Self::copy`], but this may wait for the disk.
+    /// Like [`Self::copy`], but this may wait for the disk. `history` must have reached the events' revisions.
     ///
     /// # Errors
-    /// The events cannot be read. The stream has to fail, because it must not skip them.
-    pub fn read(&self, max_len: usize) -> io::Result<Bytes> {
+    /// The disk fails, or a compaction has removed the events. The stream has to fail, because it must not skip them.
+    pub fn read(
+        &self,
+        max_len: usize,
+        history: &(impl EventStore + KeyIndex),
+    ) -> io::Result<Bytes> {
         if let Some(piece) = self.copy(max_len) {
             return Ok(piece);
         }
-        let spilled = self
-            .handle
-            .spilled
-            .get()
-            .expect("an entry is spilled before it is removed from memory");
-        spilled.read(self.range.start, max_len.min(self.remaining()))
+        let start = self.range.start;
+        let length = max_len.min(self.remaining());
+        match self.handle.spilled.get() {
+            Some(spilled) => spilled.read(start, length),
+            None => self.handle.reread(start..start + length, history),
+        }
     }
 }

@@ -15,18 +15,18 @@
 //! Such a watcher keeps its position, so it is ahead of the other watchers in the next round, which starts at its first
 //! undelivered event.
 
+use std::collections::hash_map::Entry;
 use std::ops::ControlFlow;
-use std::sync::Arc;
 
-use bytes::Bytes;
 use etched_mvcc::{Change, Record, RecordsError, Revision};
 use rustc_hash::FxHashMap;
 
 use super::{Hub, Inner};
-use crate::event::{self, Event};
+use crate::event::{self, Event, Events, MESSAGE_BYTES_MAX};
 use crate::history::{EventStore, KeyIndex};
 use crate::index::{Index, Span};
-use crate::outbox::{EVENT_BYTES, Events, Item, WakeList};
+use crate::outbox::{EVENT_BYTES, Item, WakeList};
+use crate::positions::Positions;
 use crate::slab::Id;
 use crate::watcher::{Cursor, State, WatchOptions, Watcher};
 
@@ -77,6 +77,10 @@ const SHARE_MIN: usize = 4 << 10;
 /// Maximum number of revisions in one catch-up response, as in etcd.
 const REVISIONS_PER_RESPONSE: usize = 1000;
 
+/// The reason for canceling a watcher whose events of one revision exceed [`MESSAGE_BYTES_MAX`].
+const TOO_LARGE: &str = "etched: the events of one revision do not fit into a gRPC message; \
+    watch with the option fragment, or without prev_kv";
+
 /// Maximum number of newly written records to buffer during a round.
 const NEW_RECORDS_MAX: usize = 4096;
 
@@ -97,7 +101,8 @@ impl CatchUp {
         if let Some(spill_buffer) = self.hub.shared.spill_buffer.get() {
             spill_buffer.spill_excess();
         }
-        let started_round = self.hub.lock().begin_round(budget);
+        let built_bytes_max = self.hub.built_bytes_max();
+        let started_round = self.hub.lock().begin_round(budget, built_bytes_max);
         let Some(mut round) = started_round else { return Ok(RoundOutcome::default()) };
         let is_urgent = round.is_urgent;
         let read = round.read(history, budget);
@@ -153,6 +158,8 @@ struct ActiveRound {
     /// For each stream, the bytes that may still be added.
     capacities: Vec<usize>,
     is_urgent: bool,
+    /// A watcher's events of one revision are not built if they exceed this size.
+    built_bytes_max: usize,
     /// The hub's revision when the round began.
     current: i64,
     /// First revision that was not read.
@@ -187,12 +194,49 @@ struct RoundWatcher {
     /// full there. The watcher receives nothing from this revision onward in this round.
     stopped_at: Option<i64>,
     /// The watcher's events, as indexes into `records`.
-    record_indexes: Vec<usize>,
-    responses: Vec<Vec<Bytes>>,
+    record_indexes: Positions,
+    responses: Vec<Events>,
+    can_spill: bool,
+    /// Whether the events of the revision `stopped_at` fit into no response.
+    is_too_large: bool,
+}
+
+/// Builds the responses of a round.
+struct ResponseBuilder<'a> {
+    events: Vec<Event<'a>>,
+    history: &'a dyn EventStore,
+    /// The bytes of events with previous values that may still be read.
+    prev_kv_budget: usize,
+    built_bytes_max: usize,
+    /// The responses so far, by their events and the option `prev_kv`, and by whether they are built.
+    shared: FxHashMap<(Positions, bool, bool), Events>,
+}
+
+impl ResponseBuilder<'_> {
+    fn response(
+        &mut self,
+        positions: Positions,
+        prev_kv: bool,
+        is_built: bool,
+    ) -> Result<Events, RecordsError> {
+        Ok(match self.shared.entry((positions, prev_kv, is_built)) {
+            Entry::Occupied(known) => known.get().clone(),
+            Entry::Vacant(new) => {
+                let make = if is_built { Events::build } else { Events::measure };
+                let response = make(&mut self.events, &new.key().0, prev_kv, self.history)?;
+                new.insert(response).clone()
+            }
+        })
+    }
+
+    /// The size of the events at `positions` in a response.
+    fn measure(&mut self, positions: &Positions, prev_kv: bool) -> Result<usize, RecordsError> {
+        positions.iter().map(|at| self.events[at].field_len(prev_kv, self.history)).sum()
+    }
 }
 
 impl Inner {
-    fn begin_round(&mut self, budget: &Budget) -> Option<ActiveRound> {
+    fn begin_round(&mut self, budget: &Budget, built_bytes_max: usize) -> Option<ActiveRound> {
         debug_assert!(self.new_records.is_none(), "only one round runs at a time");
         self.continue_unparking();
         let (first, from) = self.ready.front()?;
@@ -208,6 +252,7 @@ impl Inner {
             index: Index::new(),
             capacities: Vec::new(),
             is_urgent: true,
+            built_bytes_max,
             current: self.current,
             until: self.current + 1,
             records: Vec::new(),
@@ -275,7 +320,7 @@ impl Inner {
                 "the round read past revision {}",
                 round.current
             );
-            let records = watcher.record_indexes.iter().map(|position| &round.records[*position]);
+            let records = watcher.record_indexes.iter().map(|position| &round.records[position]);
             let due = records.take_while(|(revision, _)| revision.main < next);
             let keys = due.map(|(_, record)| event::record_key(&record.bytes));
             if let Some(reason) =
@@ -286,7 +331,9 @@ impl Inner {
             }
             let has_responses = !watcher.responses.is_empty();
             self.deliver(watcher, round.current, wakes);
-            if next > round.current {
+            if watcher.is_too_large {
+                self.cancel_denied(watcher.id, TOO_LARGE, wakes);
+            } else if next > round.current {
                 caught_up[position] = Some(watcher.id);
             } else {
                 let starved =
@@ -295,7 +342,7 @@ impl Inner {
                 lagging.push((watcher.id, Cursor { next, ticket }));
             }
         }
-        self.deliver_new_records(&new_records, &round.index, &mut caught_up, history, wakes)?;
+        self.deliver_new_records(&new_records, &round, &mut caught_up, history, wakes)?;
         for id in caught_up.into_iter().flatten() {
             match new_records.dropped_from {
                 Some(next) => lagging.push((id, Cursor { next, ticket: self.ready.next_ticket() })),
@@ -326,7 +373,8 @@ impl Inner {
                 watch_id: watcher.watch_id,
                 revision,
                 fragment: watcher.options.fragment,
-                events: Events::Many(Arc::new(events)),
+                prev_kv: watcher.options.prev_kv,
+                events,
             };
             watcher.outbox.push(item, wakes);
             watcher.skips_progress = true;
@@ -338,16 +386,17 @@ impl Inner {
     fn deliver_new_records(
         &mut self,
         new_records: &NewRecords,
-        index: &Index<usize>,
+        round: &ActiveRound,
         caught_up: &mut [Option<Id>],
         history: &dyn EventStore,
         wakes: &mut WakeList,
     ) -> Result<(), RecordsError> {
+        let mut room = round.built_bytes_max;
         for revision in new_records.records.chunk_by(|a, b| a.0.main == b.0.main) {
             let mut events: Vec<Event<'_>> =
                 revision.iter().map(|(revision, record)| Event::new(*revision, record)).collect();
             self.recipients.gather(&events, &mut self.watchers, |key, visit| {
-                index.visit(key, &mut |position: usize| {
+                round.index.visit(key, &mut |position: usize| {
                     caught_up[position].into_iter().for_each(&mut *visit)
                 });
             });
@@ -366,6 +415,7 @@ impl Inner {
                 &mut events,
                 &mut self.watchers,
                 history,
+                &mut room,
                 &mut slow_watchers,
                 wakes,
             )?;
@@ -394,12 +444,16 @@ impl ActiveRound {
                 self.scan(history, budget)?;
             }
         }
-        let mut events: Vec<Event<'_>> =
-            self.records.iter().map(|(revision, record)| Event::new(*revision, record)).collect();
-        let mut prev_kv_budget = budget.bytes.max(1);
+        let events = self.records.iter().map(|(revision, record)| Event::new(*revision, record));
+        let mut builder = ResponseBuilder {
+            events: events.collect(),
+            history,
+            prev_kv_budget: budget.bytes.max(1),
+            built_bytes_max: self.built_bytes_max,
+            shared: FxHashMap::default(),
+        };
         for watcher in &mut self.watchers {
-            let capacity = &mut capacities[watcher.stream_index];
-            watcher.build_responses(&mut events, capacity, &mut prev_kv_budget, history)?;
+            watcher.build_responses(&mut builder, &mut capacities[watcher.stream_index])?;
         }
         Ok(())
     }
@@ -548,8 +602,10 @@ impl RoundWatcher {
             stream_index,
             current_revision: 0,
             stopped_at: None,
-            record_indexes: Vec::new(),
+            record_indexes: Positions::default(),
             responses: Vec::new(),
+            can_spill: watcher.outbox.can_spill(),
+            is_too_large: false,
         }
     }
 
@@ -589,40 +645,66 @@ impl RoundWatcher {
     /// until this point, because a previous value can be much larger than the new value.
     fn build_responses(
         &mut self,
-        events: &mut [Event<'_>],
+        builder: &mut ResponseBuilder<'_>,
         capacity: &mut usize,
-        prev_kv_budget: &mut usize,
-        history: &dyn EventStore,
     ) -> Result<(), RecordsError> {
+        let WatchOptions { prev_kv, fragment, .. } = self.options;
+        let mut positions = self.record_indexes.iter().peekable();
+        let mut response = Positions::default();
         let mut revisions = 0;
-        let mut last = 0;
-        for &position in &self.record_indexes {
-            let event = &mut events[position];
-            debug_assert!(
-                event.revision.main >= last.max(self.cursor.next),
-                "revision {} is out of order",
-                event.revision.main
-            );
-            let reads_previous = self.options.prev_kv && event.lacks_previous();
-            if event.revision.main != last {
-                if *capacity == 0 || reads_previous && *prev_kv_budget == 0 {
-                    self.stopped_at = Some(event.revision.main);
+        let mut unbuilt = None;
+        while let Some(first) = positions.next() {
+            let main = builder.events[first].revision.main;
+            debug_assert!(main >= self.cursor.next, "revision {main} was already offered");
+            let mut revision = Positions::one(first);
+            while let Some(at) = positions.next_if(|at| builder.events[*at].revision.main == main) {
+                revision.push(at);
+            }
+            let reads_previous =
+                prev_kv && revision.iter().any(|at| builder.events[at].lacks_previous());
+            if *capacity == 0 || reads_previous && builder.prev_kv_budget == 0 {
+                self.stopped_at = Some(main);
+                break;
+            }
+            // The request limit bounds a single event.
+            if revision.single().is_none() {
+                let bytes = builder.measure(&revision, prev_kv)?;
+                if bytes > MESSAGE_BYTES_MAX && !fragment {
+                    self.stopped_at = Some(main);
+                    self.is_too_large = true;
                     break;
                 }
-                if revisions % REVISIONS_PER_RESPONSE == 0 {
-                    self.responses.push(Vec::new());
+                if bytes > builder.built_bytes_max && self.can_spill {
+                    unbuilt = Some(revision);
+                    *capacity = 0;
+                    continue;
                 }
-                revisions += 1;
-                last = event.revision.main;
             }
-            let response =
-                self.responses.last_mut().expect("a response was started at the first revision");
-            let event = event.encoded(self.options.prev_kv, history)?;
-            *capacity = capacity.saturating_sub(EVENT_BYTES + event.len());
-            if reads_previous {
-                *prev_kv_budget = prev_kv_budget.saturating_sub(event.len());
+            for position in revision.iter() {
+                let event = &mut builder.events[position];
+                let reads_previous = prev_kv && event.lacks_previous();
+                let bytes = event.encoded(prev_kv, builder.history)?.len();
+                *capacity = capacity.saturating_sub(EVENT_BYTES + bytes);
+                if reads_previous {
+                    builder.prev_kv_budget = builder.prev_kv_budget.saturating_sub(bytes);
+                }
+                response.push(position);
             }
-            response.push(event);
+            revisions += 1;
+            if revisions == REVISIONS_PER_RESPONSE {
+                self.responses.push(builder.response(
+                    std::mem::take(&mut response),
+                    prev_kv,
+                    true,
+                )?);
+                revisions = 0;
+            }
+        }
+        if revisions > 0 {
+            self.responses.push(builder.response(response, prev_kv, true)?);
+        }
+        if let Some(revision) = unbuilt {
+            self.responses.push(builder.response(revision, prev_kv, false)?);
         }
         Ok(())
     }

@@ -232,17 +232,20 @@ impl Hub {
         for revision in records.chunk_by(|a, b| a.0.main == b.0.main) {
             let mut events: Vec<Event<'_>> =
                 revision.iter().map(|(revision, record)| Event::new(*revision, record)).collect();
+            let mut room = self.built_bytes_max();
             inner.gather(&events);
             if inner.recipients.mark_previous(&mut events, &inner.watchers) {
                 // Release the lock while reading, because the disk may be slow and network threads need the lock.
                 let lock_count = inner.lock_count;
-                let read = |event: &mut Event<'_>| event.read_previous(history);
-                MutexGuard::unlocked(&mut inner, || events.iter_mut().try_for_each(read))?;
+                let mut needed = events.iter_mut().filter(|event| event.needs_previous);
+                let read =
+                    |event: &mut Event<'_>| event.read_previous(history, &mut room).map(drop);
+                MutexGuard::unlocked(&mut inner, || needed.try_for_each(read))?;
                 if inner.lock_count != lock_count {
                     inner.gather(&events);
                 }
             }
-            has_slow_watchers |= inner.publish(revision, &mut events, history, &mut wakes)?;
+            has_slow_watchers |= inner.publish(revision, &mut events, history, room, &mut wakes)?;
         }
         if has_slow_watchers || self.needs_spill() {
             self.signal_if_ready(&inner);
@@ -352,6 +355,11 @@ impl Hub {
         inner
     }
 
+    /// See [`SpillBuffer::built_bytes_max`].
+    fn built_bytes_max(&self) -> usize {
+        self.shared.spill_buffer.get().map_or(usize::MAX, |buffer| buffer.built_bytes_max())
+    }
+
     fn needs_spill(&self) -> bool {
         self.shared.spill_buffer.get().is_some_and(|spill_buffer| spill_buffer.needs_spill())
     }
@@ -383,12 +391,13 @@ impl Inner {
     }
 
     /// Delivers one revision to the watchers found by [`Self::gather`]. Watchers that cannot accept the revision become
-    /// unsynced. Returns whether any watcher became unsynced.
+    /// unsynced. Returns whether any watcher became unsynced. Reads about `room` bytes of previous values at most.
     fn publish(
         &mut self,
         records: &[(Revision, Record)],
         events: &mut [Event<'_>],
         history: &dyn EventStore,
+        mut room: usize,
         wakes: &mut WakeList,
     ) -> Result<bool, RecordsError> {
         let Some((Revision { main, .. }, _)) = records.first() else { return Ok(false) };
@@ -400,7 +409,14 @@ impl Inner {
             self.cancel_denied(id, &reason, wakes);
         }
         let mut slow_watchers = Vec::new();
-        self.recipients.deliver(events, &mut self.watchers, history, &mut slow_watchers, wakes)?;
+        self.recipients.deliver(
+            events,
+            &mut self.watchers,
+            history,
+            &mut room,
+            &mut slow_watchers,
+            wakes,
+        )?;
         for id in &slow_watchers {
             self.leave_synced(*id);
             let ticket = self.ready.next_ticket();
@@ -513,7 +529,8 @@ impl Inner {
         self.resume_progress(stream, id, wakes);
     }
 
-    /// Cancels a watcher whose user lacks a permission. Events that are already queued are still delivered.
+    /// Cancels a watcher whose user lacks a permission, or whose next response is too large. Events that are already
+    /// queued are still delivered.
     fn cancel_denied(&mut self, id: Id, reason: &str, wakes: &mut WakeList) {
         let watcher = self.watchers.get(id).expect("a watcher to be canceled exists");
         watcher.outbox.push(self.cancellation(watcher.watch_id, reason), wakes);

@@ -55,7 +55,11 @@ fn put_large(server: &mut Server, keys: &[&str]) {
     server.catch_up();
 }
 
-fn read_all(stream: &Stream, piece_bytes: usize) -> io::Result<Vec<WatchResponse>> {
+fn read_all(
+    server: &Server,
+    stream: &Stream,
+    piece_bytes: usize,
+) -> io::Result<Vec<WatchResponse>> {
     let cx = Context::from_waker(Waker::noop());
     let mut bytes = Vec::new();
     let mut replies = Vec::new();
@@ -65,7 +69,7 @@ fn read_all(stream: &Stream, piece_bytes: usize) -> io::Result<Vec<WatchResponse
         let Some((mut head, mut events)) = large.take() else { continue };
         let mut encoded = Vec::new();
         while events.remaining() > 0 {
-            let piece = events.read(piece_bytes)?;
+            let piece = events.read(piece_bytes, &*server.past)?;
             events.advance(piece.len());
             encoded.extend_from_slice(&piece);
         }
@@ -89,7 +93,7 @@ fn spilled_responses_match_unspilled_responses() {
             server.put("small", "1");
         }
         assert_eq!(space.load(Relaxed), 0);
-        assert!(read_all(&spilling, piece_bytes).unwrap() == drain(&plain));
+        assert!(read_all(&server, &spilling, piece_bytes).unwrap() == drain(&plain));
         assert_eq!(server.hub.counters().pending_events, 0);
     }
 }
@@ -103,7 +107,7 @@ fn create_response_is_not_inserted_between_fragments() {
     put_large(&mut server, &["a", "b", "c"]);
     put_large(&mut server, &["d", "e", "f"]);
     stream.create(&watch_key("new")).unwrap();
-    let responses = read_all(&stream, usize::MAX).unwrap();
+    let responses = read_all(&server, &stream, usize::MAX).unwrap();
     let seen: Vec<_> =
         responses.iter().map(|response| (response.watch_id, response.fragment)).collect();
     assert_eq!(seen[1..], [(0, true), (0, false), (1, false), (0, true), (0, false)]);
@@ -115,20 +119,107 @@ fn clients_reading_same_events_do_not_spill_to_disk() {
     let streams = [(); 10].map(|()| watching(&server, &watch_range("a", "z")));
     for keys in [&["a"][..], &["a", "b", "c", "d", "e"], &["b", "c"]] {
         put_large(&mut server, keys);
-        assert!(streams.iter().all(|stream| read_all(stream, usize::MAX).is_ok()));
+        assert!(streams.iter().all(|stream| read_all(&server, stream, usize::MAX).is_ok()));
     }
     assert_eq!(space.load(Relaxed), 1);
 }
 
 #[test]
-fn responses_stay_in_memory_when_disk_is_full() {
+fn oldest_responses_leave_memory_when_disk_is_full() {
     let (mut server, _) = server(0);
     let streams = ["a", "b", "c", "d", "e", "f"].map(|key| {
-        let stream = watching(&server, &watch_key(key));
+        let streams = (watching(&server, &watch_key(key)), server.open());
+        streams.1.create(&watch_key(key)).unwrap();
         put_large(&mut server, &[key]);
-        stream
+        streams
     });
-    assert_eq!(streams.map(|stream| read_all(&stream, usize::MAX).unwrap().len()), [2; 6]);
+    for (spilling, plain) in &streams {
+        assert!(read_all(&server, spilling, 7_000).unwrap() == drain(plain));
+    }
+    assert_eq!(server.past.scanned.load(Relaxed), 4, "only two responses fit into memory");
+}
+
+/// Puts `count` values of `bytes` bytes, and returns the transaction that deletes them.
+fn fill(server: &Server, count: usize, bytes: usize) -> Vec<Op> {
+    let keys = (0..count).map(|n| format!("k{n:02}"));
+    keys.inspect(|key| _ = server.put(key, &key.repeat(bytes / 3))).map(Op::Delete).collect()
+}
+
+fn with_previous(fragment: bool) -> WatchCreateRequest {
+    WatchCreateRequest { prev_kv: true, fragment, ..watch_range("k", "l") }
+}
+
+fn events_of(responses: Vec<WatchResponse>) -> Vec<mvccpb::Event> {
+    responses.into_iter().flat_map(|response| response.events).collect()
+}
+
+#[test]
+fn unbuilt_revision_matches_built_revision() {
+    for (fragment, is_live, piece_bytes) in
+        [(false, true, 999), (true, true, usize::MAX), (false, false, 100_000), (true, false, 999)]
+    {
+        let (mut server, space) = server(9);
+        let mut txn = fill(&server, 20, 9_000);
+        txn[3] = Op::Put("k03".into(), "changed".into());
+        txn.insert(7, Op::Put("unwatched".into(), "1".into()));
+        txn.push(Op::Put("k-new".into(), "1".into()));
+        let request = from(server.past.current() + 1, with_previous(fragment));
+        let live = is_live.then(|| watching(&server, &request));
+        server.put("k00", "before");
+        server.write(&txn);
+        server.put("k00", "after");
+        let spilling = live.unwrap_or_else(|| watching(&server, &request));
+        let plain = server.open();
+        plain.create(&request).unwrap();
+        let mut responses = Vec::new();
+        for _ in 0..2 {
+            server.catch_up();
+            responses.extend(read_all(&server, &spilling, piece_bytes).unwrap());
+        }
+        assert_eq!(responses.iter().any(|response| response.fragment), fragment);
+        let events = events_of(responses);
+        assert_eq!(events.len(), 23);
+        assert!(events == events_of(drain(&plain)));
+        assert_eq!(space.load(Relaxed), 9);
+    }
+}
+
+#[test]
+fn compaction_fails_only_an_unbuilt_response() {
+    for (keys, is_built) in [(2, true), (9, false)] {
+        let (mut server, _) = server(9);
+        let txn = fill(&server, keys, VALUE_BYTES);
+        let stream = watching(&server, &with_previous(false));
+        let revision = server.write(&txn);
+        server.catch_up();
+        server.compact(revision);
+        assert_eq!(read_all(&server, &stream, 999).is_ok(), is_built);
+    }
+}
+
+#[test]
+fn revision_beyond_a_message_cancels_only_watchers_that_need_it_whole() {
+    let (mut server, _) = server(0);
+    let txn = fill(&server, 33, 1 << 20);
+    let stream = watching(&server, &with_previous(false));
+    stream.create(&with_previous(true)).unwrap();
+    stream.create(&watch_range("k", "l")).unwrap();
+    server.put("k-before", "1");
+    server.write(&txn);
+    server.put("k-after", "1");
+    let mut events = [0; 3];
+    let mut canceled = Vec::new();
+    for _ in 0..3 {
+        server.catch_up();
+        for response in read_all(&server, &stream, usize::MAX).unwrap() {
+            events[response.watch_id as usize] += response.events.len();
+            if response.canceled {
+                assert!(response.cancel_reason.contains("do not fit into a gRPC message"));
+                canceled.push(response.watch_id);
+            }
+        }
+    }
+    assert_eq!((events, canceled), ([1, 35, 35], vec![0]));
 }
 
 #[test]

@@ -199,7 +199,8 @@ async fn tick(frontend: Arc<Frontend>, stream: Arc<Stream>) {
     }
 }
 
-/// Whether `reply` cancels a watcher for lack of permission. No other cancellation of an existing watcher has a reason.
+/// Whether `reply` cancels a watcher for lack of permission, or because its response is too large. No other
+/// cancellation of an existing watcher has a reason.
 const fn is_denial(reply: &RawWatchResponse) -> bool {
     reply.head.canceled && !reply.head.created && !reply.head.cancel_reason.is_empty()
 }
@@ -256,7 +257,8 @@ impl ChunkSource for WatchResponses {
                         this.frontend.latest().member.reader.current_revision();
                 }
             }
-            this.spillable = last.map(|reply| Box::new(SpillableMessage::new(reply)));
+            this.spillable = last
+                .map(|reply| Box::new(SpillableMessage::new(reply, Arc::clone(&this.frontend))));
             let delay = hit_without_sleeping(Failpoint::BeforeSendWatchResponse);
             this.delay = delay.map(|time| Box::pin(tokio::time::sleep(time)));
         }

@@ -1,6 +1,7 @@
 //! Sends a watch response whose events are in the hub's spill buffer, in chunks.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -9,6 +10,7 @@ use etched_proto::raw::Wire as _;
 use etched_watch::{SpillableEvents, SpillableResponse};
 use tonic::Status;
 
+use crate::state::Frontend;
 use crate::v3rpc::read_pool::on_read_pool_with_cost;
 
 type ReadFuture = Pin<Box<dyn Future<Output = Result<Bytes, Status>> + Send>>;
@@ -20,15 +22,16 @@ pub(super) struct SpillableMessage {
     head: Option<BytesMut>,
     pub(super) events: SpillableEvents,
     reading: Option<ReadFuture>,
+    frontend: Arc<Frontend>,
 }
 
 impl SpillableMessage {
-    pub(super) fn new((response, events): SpillableResponse) -> Self {
+    pub(super) fn new((response, events): SpillableResponse, frontend: Arc<Frontend>) -> Self {
         let mut head = BytesMut::new();
         head.put_u8(0);
         head.put_u32((response.wire_len() + events.remaining()) as u32);
         response.write(&mut head);
-        Self { head: Some(head), events, reading: None }
+        Self { head: Some(head), events, reading: None, frontend }
     }
 
     pub(super) const fn is_begun(&self) -> bool {
@@ -37,7 +40,12 @@ impl SpillableMessage {
 
     /// The rest of the message, if it has begun.
     pub(super) fn rest(&self) -> Option<Self> {
-        self.is_begun().then(|| Self { head: None, events: self.events.clone(), reading: None })
+        self.is_begun().then(|| Self {
+            head: None,
+            events: self.events.clone(),
+            reading: None,
+            frontend: Arc::clone(&self.frontend),
+        })
     }
 
     /// Returns the next chunk, of about `bytes` bytes.
@@ -50,7 +58,9 @@ impl SpillableMessage {
         let chunk = match self.events.copy(bytes) {
             Some(chunk) => chunk,
             None => {
-                let begin = || read(self.events.clone(), caller, bytes);
+                let begin = || -> ReadFuture {
+                    Box::pin(read(Arc::clone(&self.frontend), self.events.clone(), caller, bytes))
+                };
                 let chunk = ready!(self.reading.get_or_insert_with(begin).as_mut().poll(cx));
                 self.reading = None;
                 chunk?
@@ -64,10 +74,18 @@ impl SpillableMessage {
     }
 }
 
-fn read(events: SpillableEvents, caller: CallerId, bytes: usize) -> ReadFuture {
-    Box::pin(on_read_pool_with_cost(caller, bytes, move || {
-        events.read(bytes).map_err(|error| {
+/// Reads from the spill file or from the history. A stalled stream thus keeps no database open.
+async fn read(
+    frontend: Arc<Frontend>,
+    events: SpillableEvents,
+    caller: CallerId,
+    bytes: usize,
+) -> Result<Bytes, Status> {
+    let api = frontend.serving().await?;
+    on_read_pool_with_cost(caller, bytes, move || {
+        events.read(bytes, &api.member.reader).map_err(|error| {
             Status::unavailable(format!("etched: cannot read large events back: {error}"))
         })
-    }))
+    })
+    .await
 }
