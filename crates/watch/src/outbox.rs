@@ -535,8 +535,8 @@ fn make_spillable(
     })
 }
 
-/// Splits events of these `sizes` into runs below `limit` bytes. Yields the count and the bytes of each run, and whether
-/// more follow. A single event is never split.
+/// Splits events of these `sizes` into runs below `limit` bytes. Yields the count and the bytes of each run, and
+/// whether more follow. A single event is never split.
 fn fragments(
     sizes: impl Iterator<Item = usize>,
     limit: usize,

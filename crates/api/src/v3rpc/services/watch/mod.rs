@@ -257,8 +257,8 @@ impl ChunkSource for WatchResponses {
                         this.frontend.latest().member.reader.current_revision();
                 }
             }
-            this.spillable = last
-                .map(|reply| Box::new(SpillableMessage::new(reply, Arc::clone(&this.frontend))));
+            let message = |reply| SpillableMessage::new(reply, Arc::clone(&this.frontend));
+            this.spillable = last.map(message).map(Box::new);
             let delay = hit_without_sleeping(Failpoint::BeforeSendWatchResponse);
             this.delay = delay.map(|time| Box::pin(tokio::time::sleep(time)));
         }
