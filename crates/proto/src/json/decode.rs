@@ -242,18 +242,18 @@ fn number(kind: Kind, token: &Token<'_>) -> Option<u64> {
     }
 }
 
-/// Builds an encoded message. Length prefixes are inserted at the end, so that each byte is moved only once, however
-/// deeply messages are nested.
+/// Builds an encoded message. Each length prefix starts as one byte. Longer prefixes are inserted at the end, so that each
+/// byte is moved only once, however deeply messages are nested. A list of many tiny messages thus needs no extra memory.
 #[derive(Default)]
 struct WireBuilder {
     bytes: Vec<u8>,
     /// The length prefixes to insert, ordered by offset.
     lengths: Vec<PendingLength>,
-    /// Total encoded size of the length prefixes that have been closed so far.
+    /// The bytes that the closed length prefixes will add.
     prefix_bytes: usize,
 }
 
-/// A length prefix to be inserted before `bytes[at]`.
+/// A length prefix that will replace `bytes[at]`.
 struct PendingLength {
     at: usize,
     /// The value of [`WireBuilder::prefix_bytes`] when this prefix was opened.
@@ -268,14 +268,22 @@ impl WireBuilder {
             prefix_bytes_before: self.prefix_bytes,
             value: 0,
         });
+        self.bytes.push(0);
         self.lengths.len() - 1
     }
 
     fn close(&mut self, index: usize) {
         let length = &mut self.lengths[index];
         length.value =
-            self.bytes.len() - length.at + self.prefix_bytes - length.prefix_bytes_before;
-        self.prefix_bytes += encoded_len_varint(length.value as u64);
+            self.bytes.len() - length.at - 1 + self.prefix_bytes - length.prefix_bytes_before;
+        match encoded_len_varint(length.value as u64) {
+            1 => {
+                self.bytes[length.at] = length.value as u8;
+                // The messages inside this one are shorter, so they have no entries either.
+                self.lengths.pop();
+            }
+            bytes => self.prefix_bytes += bytes - 1,
+        }
     }
 
     fn finish(self) -> Vec<u8> {
@@ -287,7 +295,7 @@ impl WireBuilder {
         for length in &self.lengths {
             out.extend_from_slice(&self.bytes[done..length.at]);
             encode_varint(length.value as u64, &mut out);
-            done = length.at;
+            done = length.at + 1;
         }
         out.extend_from_slice(&self.bytes[done..]);
         out
