@@ -4,6 +4,7 @@
 //! and anything else means HTTP/1. Over TLS, HTTP/2 carries both gRPC and plain HTTP, which are distinguished by
 //! content type.
 
+use std::cell::Cell;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -12,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etched_member::state::config::Config;
+use etched_net::budget::{Account, OverBudget};
 use etched_net::http2::{self, RequestBody};
 use etched_net::origin::CallerResolver;
 use etched_net::tls_accept::HANDSHAKE_RECORD;
@@ -87,7 +89,14 @@ impl Connection {
         stop: watch::Receiver<bool>,
     ) -> Self {
         let is_client = service != Service::Http(PortKind::Peer);
+        // Peers and probes must get through whatever clients do.
+        let account = match service {
+            Service::Http(PortKind::Peer | PortKind::Metrics) => Account::default(),
+            _ => frontend.connection_budget.open(remote.map(|remote| remote.ip())),
+        };
         let info = Rc::new(v3rpc::ConnectionInfo {
+            account,
+            lease_grants: Cell::new(0),
             local,
             remote,
             requests: frontend.clients.counters_for(remote.map(|remote| remote.ip())),
@@ -115,6 +124,11 @@ impl Connection {
     /// The address of the client.
     pub fn remote(&self) -> Option<SocketAddr> {
         self.info.remote
+    }
+
+    /// The connection's part of the memory budget. The caller of [`serve`] must drop the connection when it is closed.
+    pub fn account(&self) -> &Account {
+        &self.info.account
     }
 
     /// Completes when the server stops.
@@ -152,7 +166,7 @@ where
 {
     let stop = connection.info.stop.clone();
     let stream = half_close::Reader::new(stream, connection.half_close.clone());
-    let socket = gather_writes::BufferedSocket::new(stream);
+    let socket = gather_writes::BufferedSocket::with_account(stream, connection.account());
     let has_http2_preface = tokio::select! {
         has_preface = socket.begins_with(http2::PREFACE) => has_preface?,
         () = first_byte_timeout(connection.service) => return Ok(()),
@@ -199,7 +213,9 @@ where
         memory_limit: frontend.budgets.limit,
     };
     let handler = move |request| handle_http2(Arc::clone(&handler_frontend), &connection, request);
-    let mut connection = http2::Connection::new(socket.handle(), remote, settings, handler);
+    let account = info.account.clone();
+    let mut connection =
+        http2::Connection::with_account(socket.handle(), remote, settings, account, handler);
     tokio::select! {
         result = gather_writes::run_buffered(&socket, Pin::new(&mut connection)) => return result,
         () = wait_for_stop(stop.clone()) => {}
@@ -258,14 +274,18 @@ where
     let builder = builder(&frontend.config, &connection);
     let upgraded = connection.upgraded.clone();
     let service_socket = socket.handle();
+    socket.expect_message(true);
     let service = service_fn(move |mut request: Request<Incoming>| {
+        service_socket.expect_message(false);
         before_body(&mut request);
         let version = request.version();
         let socket = service_socket.handle();
+        let account = connection.account().clone();
         let response =
             handle_http(Arc::clone(&frontend), &connection, request.map(HttpRequestBody::Hyper));
         async move {
-            let response = crate::gateway::one_chunk_per_line(response.await, version, socket);
+            let response =
+                crate::gateway::one_chunk_per_line(response.await, version, socket, account);
             Ok::<_, std::convert::Infallible>(response)
         }
     });
@@ -350,6 +370,9 @@ fn handle_http2(
     request: Request<RequestBody>,
 ) -> v3rpc::ResponseFuture {
     if !is_grpc(connection, &request) {
+        if let Some(&refusal) = request.extensions().get::<OverBudget>() {
+            return Box::pin(std::future::ready(crate::gateway::error_response(&refusal.into())));
+        }
         return handle_http(frontend, connection, request.map(HttpRequestBody::Http2));
     }
     let name = connection.common_name.as_deref();

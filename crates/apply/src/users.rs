@@ -49,6 +49,11 @@ impl Users {
         self.store.read().was_disabled()
     }
 
+    /// See [`Store::memory_bytes`].
+    pub fn memory_bytes(&self) -> usize {
+        self.store.read().memory_bytes()
+    }
+
     /// The names of all users.
     pub fn names(&self) -> Vec<String> {
         self.store.read().user_names()

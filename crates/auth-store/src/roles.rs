@@ -6,6 +6,7 @@ use etched_proto::authpb::permission::Type;
 use etched_proto::etcdserverpb as pb;
 
 use crate::row::StoredUser;
+use crate::store::{permissions_bytes, role_bytes};
 use crate::users::lossy_name;
 use crate::{Error, ROOT, Row, Store, Table, go_sort};
 
@@ -22,7 +23,9 @@ impl Store {
             return Err(Error::RoleAlreadyExists);
         }
         let name = Bytes::copy_from_slice(request.name.as_bytes());
-        self.roles.insert(name.clone(), authpb::Role { name, key_permission: Vec::new() });
+        let role = authpb::Role { name: name.clone(), key_permission: Vec::new() };
+        self.memory_bytes += role_bytes(&role);
+        self.roles.insert(name, role);
         self.role_changed(&request.name)
     }
 
@@ -34,7 +37,8 @@ impl Store {
         if self.is_enabled() && name == ROOT {
             return Err(Error::InvalidManagement);
         }
-        self.roles.remove(name.as_bytes()).ok_or(Error::RoleNotFound)?;
+        let role = self.roles.remove(name.as_bytes()).ok_or(Error::RoleNotFound)?;
+        self.memory_bytes -= role_bytes(&role);
         let mut rows = vec![Row::deleted(Table::Roles, name)];
         for mut user in self.users_with_role(name) {
             user.roles.retain(|role_name| role_name != name);
@@ -71,6 +75,7 @@ impl Store {
             _ => {
                 permissions.push(permission.clone());
                 go_sort::sort(permissions);
+                self.memory_bytes += permissions_bytes(std::slice::from_ref(permission));
             }
         }
         self.role_changed(&request.name)
@@ -103,12 +108,14 @@ impl Store {
         request: &pb::AuthRoleRevokePermissionRequest,
     ) -> Result<Vec<Row>, Error> {
         let permissions = self.role_permissions_mut(&request.role)?;
-        let before = permissions.len();
+        let before = permissions_bytes(permissions);
         permissions
             .retain(|granted| granted.key != request.key || granted.range_end != request.range_end);
-        if permissions.len() == before {
+        let removed = before - permissions_bytes(permissions);
+        if removed == 0 {
             return Err(Error::PermissionNotGranted);
         }
+        self.memory_bytes -= removed;
         self.role_changed(&request.role)
     }
 

@@ -23,6 +23,26 @@ pub struct Store {
     revision: u64,
     pub(crate) users: BTreeMap<Bytes, User>,
     pub(crate) roles: BTreeMap<Bytes, authpb::Role>,
+    /// See [`Store::memory_bytes`].
+    pub(crate) memory_bytes: usize,
+}
+
+/// The memory of a user or a role, without its names and lists.
+const ENTRY_BYTES: usize = 384;
+/// The memory of an element of a list, without its names and keys.
+const ELEMENT_BYTES: usize = 128;
+
+pub(crate) fn user_bytes(user: &StoredUser) -> usize {
+    let roles: usize = user.roles.iter().map(|role| ELEMENT_BYTES + role.len()).sum();
+    ENTRY_BYTES + user.name.len() + user.password.len() + roles
+}
+
+pub(crate) fn role_bytes(role: &authpb::Role) -> usize {
+    ENTRY_BYTES + role.name.len() + permissions_bytes(&role.key_permission)
+}
+
+pub(crate) fn permissions_bytes(permissions: &[authpb::Permission]) -> usize {
+    permissions.iter().map(|held| ELEMENT_BYTES + held.key.len() + held.range_end.len()).sum()
 }
 
 /// A user with its merged permissions.
@@ -102,6 +122,7 @@ impl Store {
                 name: lossy_name(key.as_ref()),
                 reason: error.to_string(),
             })?;
+            store.memory_bytes += role_bytes(&role);
             store.roles.insert(Bytes::copy_from_slice(key.as_ref()), role);
         }
         for (key, value) in users {
@@ -109,6 +130,7 @@ impl Store {
                 name: lossy_name(key.as_ref()),
                 reason: error.to_string(),
             })?;
+            store.memory_bytes += user_bytes(&stored);
             store.users.insert(Bytes::copy_from_slice(key.as_ref()), User::new(stored));
         }
         Ok(store)
@@ -132,6 +154,11 @@ impl Store {
     /// The revision. It starts at 1, and each change of users and roles increases it by one.
     pub fn revision(&self) -> u64 {
         self.revision
+    }
+
+    /// Estimates the memory of all users and roles, without the merged permissions of each user.
+    pub fn memory_bytes(&self) -> usize {
+        self.memory_bytes
     }
 
     /// Enables authentication. The revision does not change.
@@ -212,7 +239,10 @@ impl Store {
     /// Stores a user. Returns its row.
     pub(crate) fn put_user(&mut self, stored: StoredUser) -> Row {
         let row = Row::user(&stored);
-        self.users.insert(row.key.clone(), User::new(stored));
+        self.memory_bytes += user_bytes(&stored);
+        if let Some(old) = self.users.insert(row.key.clone(), User::new(stored)) {
+            self.memory_bytes -= user_bytes(&old.stored);
+        }
         row
     }
 

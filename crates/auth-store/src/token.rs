@@ -47,6 +47,8 @@ pub fn split_token(token: &str) -> Option<(&str, u64)> {
 #[derive(Clone, Default)]
 pub struct SimpleTokens {
     ttl: Duration,
+    /// A limit below [`TOKENS_MAX`].
+    limit: Option<usize>,
     by_prefix: HashMap<String, Token>,
     next_sweep: Duration,
 }
@@ -63,13 +65,18 @@ impl SimpleTokens {
         Self { ttl, ..Self::default() }
     }
 
+    /// Lowers the maximum number of tokens.
+    pub fn set_limit(&mut self, tokens: usize) {
+        self.limit = Some(tokens.min(TOKENS_MAX));
+    }
+
     /// Adds a token.
     pub fn assign(&mut self, prefix: String, username: &str, now: Duration) {
         if now >= self.next_sweep {
             self.by_prefix.retain(|_, token| token.expires_at > now);
             self.next_sweep = now + SWEEP_INTERVAL;
         }
-        if self.by_prefix.len() >= TOKENS_MAX {
+        if self.by_prefix.len() >= self.limit.unwrap_or(TOKENS_MAX) {
             self.evict_oldest();
         }
         let expires_at = now.saturating_add(self.ttl);
@@ -121,6 +128,18 @@ mod tests {
 
     const fn seconds(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn lowered_limit_evicts_the_token_that_is_unused_longest() {
+        let mut tokens = SimpleTokens::new(seconds(10));
+        tokens.set_limit(2);
+        tokens.assign("used".into(), "u", seconds(0));
+        tokens.assign("unused".into(), "u", seconds(1));
+        tokens.lookup_user("used", seconds(2));
+        tokens.assign("new".into(), "u", seconds(3));
+        let known = ["used", "unused", "new"].map(|t| tokens.lookup_user(t, seconds(4)).is_some());
+        assert_eq!(known, [true, false, true]);
     }
 
     #[test]

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use etched_proto::etcdserverpb as pb;
 
 use crate::row::StoredUser;
+use crate::store::user_bytes;
 use crate::{Error, ROOT, Row, Store, Table};
 
 impl Store {
@@ -45,7 +46,8 @@ impl Store {
         if self.is_enabled() && name == ROOT {
             return Err(Error::InvalidManagement);
         }
-        self.users.remove(name.as_bytes()).ok_or(Error::UserNotFound)?;
+        let user = self.users.remove(name.as_bytes()).ok_or(Error::UserNotFound)?;
+        self.memory_bytes -= user_bytes(&user.stored);
         Ok(vec![Row::deleted(Table::Users, name), self.next_revision()])
     }
 

@@ -295,6 +295,13 @@ impl Auth {
         }
     }
 
+    /// Lowers the number of simple tokens that this member keeps.
+    pub fn limit_tokens(&self, count: usize) {
+        if let TokenProvider::Simple(tokens) = &self.tokens {
+            tokens.lock().set_limit(count);
+        }
+    }
+
     /// Removes the tokens added during WAL replay, because the WAL does not record when they were last used.
     pub fn clear_tokens(&self) {
         if let TokenProvider::Simple(tokens) = &self.tokens {

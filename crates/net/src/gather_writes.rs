@@ -21,6 +21,8 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
 
+use crate::budget::{Account, Charge};
+
 /// Maximum number of bytes buffered during one poll. A full buffer is written before the poll ends.
 const BUFFERED_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of bytes read in one poll, before the connection's streams have a chance to consume them. This keeps
@@ -30,6 +32,8 @@ const READ_BYTES_MAX: usize = 32 << 10;
 /// Maximum size of a read after [`BufferedSocket::shorten_reads`]. The HTTP/1 library's buffer then stops growing at
 /// the next power of two.
 const SHORT_READ_BYTES: usize = 30 << 10;
+/// How often an expected message can be in memory: in the reader's buffer, and in what is made of it.
+const MESSAGE_COPIES: usize = 3;
 /// Maximum number of empty send buffers that a thread keeps for reuse by its connections.
 const SPARE_BUFFERS_MAX: usize = 4;
 
@@ -43,6 +47,11 @@ pub struct BufferedSocket<S>(Rc<RefCell<SocketState<S>>>);
 impl<S> BufferedSocket<S> {
     /// Buffers what is written to `stream`.
     pub fn new(stream: S) -> Self {
+        Self::with_account(stream, &Account::default())
+    }
+
+    /// As [`Self::new`], and charges the buffers to `account`.
+    pub fn with_account(stream: S, account: &Account) -> Self {
         let send_buf = SendBuffer { bytes: Vec::new(), written: 0 };
         Self(Rc::new(RefCell::new(SocketState {
             stream,
@@ -53,7 +62,16 @@ impl<S> BufferedSocket<S> {
             write_blocked: false,
             unflushed: false,
             on_flush: None,
+            message_bytes: None,
+            read_charge: account.buffer(0),
+            write_charge: account.buffer(0),
         })))
+    }
+
+    /// Tells whether the reader now collects the following bytes in its own buffer, as for the head of an HTTP/1 request
+    /// or a WebSocket message. Such a buffer never shrinks, so the longest message stays charged to the account.
+    pub fn expect_message(&self, is_expected: bool) {
+        self.0.borrow_mut().message_bytes = is_expected.then_some(0);
     }
 
     /// Limits the size of each read. The HTTP/1 library doubles its buffer whenever a read fills it, and never shrinks
@@ -179,6 +197,11 @@ struct SocketState<S> {
     unflushed: bool,
     /// See [`BufferedSocket::next_flush`].
     on_flush: Option<oneshot::Sender<()>>,
+    /// The bytes read since [`BufferedSocket::expect_message`].
+    message_bytes: Option<usize>,
+    read_charge: Charge,
+    /// Counts the send buffer while the socket would block.
+    write_charge: Charge,
 }
 
 /// Bytes waiting to be written to the socket.
@@ -218,6 +241,14 @@ impl SendBuffer {
 impl<S: AsyncWrite + Unpin> SocketState<S> {
     /// Returns `Ready` once both the send buffer and the underlying stream have been flushed.
     fn poll_flush_all(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let flushed = self.poll_flush_buffers(cx);
+        // The HTTP library and TLS have full buffers too.
+        let bytes = if flushed.is_pending() { 2 * BUFFERED_BYTES_MAX } else { 0 };
+        self.write_charge.resize(bytes);
+        flushed
+    }
+
+    fn poll_flush_buffers(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !self.send_buf.bytes.is_empty() {
             ready!(self.poll_write_buffered(cx))?;
             self.unflushed = true;
@@ -291,7 +322,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for BufferedSocket<S> {
         } else {
             ready!(Pin::new(&mut state.stream).poll_read(cx, buffer))?;
         }
-        state.read += buffer.filled().len() - before;
+        let count = buffer.filled().len() - before;
+        state.read += count;
+        if let Some(bytes) = &mut state.message_bytes {
+            *bytes += count;
+            state.read_charge.grow_to(*bytes * MESSAGE_COPIES);
+        }
         Poll::Ready(Ok(()))
     }
 }

@@ -9,6 +9,7 @@
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 
 pub mod browser;
+pub mod budget;
 pub mod command_line;
 pub mod descriptors;
 pub mod gather_writes;

@@ -126,6 +126,61 @@ pub fn depth(body: &[u8]) -> usize {
     deepest
 }
 
+/// How many objects decoding a transaction would build.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Counts {
+    /// Comparisons and operations, at all levels.
+    pub elements: usize,
+    /// Nested transactions.
+    pub nested: usize,
+    /// The length of the longest list of comparisons or operations.
+    pub longest_list: usize,
+    /// False if counting stopped at bytes that [`decode`] rejects.
+    pub is_complete: bool,
+}
+
+impl Counts {
+    /// Counts without allocating. Like [`depth`], this reads at least as far as [`decode`].
+    pub fn of(body: &[u8]) -> Self {
+        let mut counts = Self::default();
+        counts.is_complete = counts.add_txn(body, 1).is_some();
+        counts
+    }
+
+    fn add_txn(&mut self, body: &[u8], depth: usize) -> Option<()> {
+        let mut lengths = [0; 3];
+        visit_messages(body, |tag, element| {
+            let Some(length) = lengths.get_mut(tag as usize - 1) else { return Some(()) };
+            *length += 1;
+            self.elements += 1;
+            self.longest_list = self.longest_list.max(*length);
+            if tag == COMPARE {
+                return Some(());
+            }
+            visit_messages(element, |tag, request| match tag {
+                REQUEST_TXN if depth == DEPTH_MAX => None,
+                REQUEST_TXN => {
+                    self.nested += 1;
+                    self.add_txn(request, depth + 1)
+                }
+                _ => Some(()),
+            })
+        })
+    }
+}
+
+/// Calls `visit` with the number and content of each length-delimited field. Stops with `None` if that does, or at bytes
+/// that cannot be decoded.
+fn visit_messages(mut rest: &[u8], mut visit: impl FnMut(u32, &[u8]) -> Option<()>) -> Option<()> {
+    while !rest.is_empty() {
+        match decode_key(&mut rest).ok()? {
+            (tag, WireType::LengthDelimited) => visit(tag, take_slice(&mut rest).ok()?)?,
+            (tag, wire) => skip_field(wire, tag, &mut rest, DecodeContext::default()).ok()?,
+        }
+    }
+    Some(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -219,6 +274,18 @@ mod tests {
                 assert_eq!(decode(bytes.into()).is_ok(), levels == DEPTH_MAX);
             }
         }
+    }
+
+    #[test]
+    fn counts_cover_all_lists_at_all_levels() {
+        let inner = [wrap(COMPARE, &[]).repeat(5), wrap(FAILURE, &[])].concat();
+        let body = [wrap(9, b"\xff"), wrap(SUCCESS, &wrap(REQUEST_TXN, &inner)).repeat(2)].concat();
+        let expected = Counts { elements: 14, nested: 2, longest_list: 5, is_complete: true };
+        assert_eq!(Counts::of(&body), expected);
+        let broken = Counts::of(&[&body[..], b"\xff"].concat());
+        assert_eq!(broken, Counts { is_complete: false, ..expected });
+        assert!(Counts::of(&nested(DEPTH_MAX)).is_complete);
+        assert!(!Counts::of(&nested(DEPTH_MAX + 1)).is_complete);
     }
 
     #[test]

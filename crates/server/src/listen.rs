@@ -40,6 +40,8 @@ const PEER_CONNECTIONS: u64 = 64;
 const AMPLE_CONNECTIONS: u64 = 4096;
 /// How often a full port checks whether it may borrow again.
 const BORROW_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The memory of a TLS session.
+const TLS_BYTES: usize = 16 << 10;
 
 /// A bound address.
 pub(crate) struct Listener {
@@ -356,20 +358,38 @@ pub(crate) async fn serve(
                 let local = frontend.config.tracing.as_ref().and_then(|_| stream.local_addr().ok());
                 let local = local.map(tcp::canonical);
                 let connection = Connection::new(&frontend, endpoint.service, local, remote, stop);
-                accept_tls(frontend, endpoint, stream, connection).await
+                serve_within_budget(frontend, endpoint, stream, connection).await
             }
             Err(error) => Err(error.into()),
         },
         AcceptedStream::Unix(stream) => match UnixStream::from_std(stream) {
             Ok(stream) => {
                 let connection = Connection::new(&frontend, endpoint.service, None, None, stop);
-                accept_tls(frontend, endpoint, stream, connection).await
+                serve_within_budget(frontend, endpoint, stream, connection).await
             }
             Err(error) => Err(error.into()),
         },
     };
     if let Err(error) = result {
         tracing::debug!(error, "connection ended");
+    }
+}
+
+/// Serves a connection until it ends, or the memory budget for connections closes it.
+async fn serve_within_budget<S>(
+    frontend: Arc<Frontend>,
+    endpoint: Arc<ListenEndpoint>,
+    stream: S,
+    connection: Connection,
+) -> Result<(), BoxError>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Peek + AsFd + 'static,
+{
+    let account = connection.account().clone();
+    tokio::select! {
+        biased;
+        () = account.closed() => Ok(()),
+        result = accept_tls(frontend, endpoint, stream, connection) => result,
     }
 }
 
@@ -395,6 +415,7 @@ where
                 None => return Ok(Accepted::Refused),
             }
         }
+        connection.account().add_fixed(TLS_BYTES);
         Ok::<_, io::Error>(match tls.accept(ReadAhead::new(stream), connection.remote()).await {
             Some(client) => Accepted::Secure(Box::new(client)),
             None => Accepted::Refused,

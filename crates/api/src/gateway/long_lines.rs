@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes};
+use etched_net::budget::{Account, Unsent};
 use etched_net::gather_writes::BufferedSocket;
 use etched_net::grpc::Body;
 use http::{Response, Version};
@@ -38,11 +39,13 @@ impl LineLength {
     }
 }
 
-/// Prepares a response that hyper sends through `socket`. `version` is that of the request.
+/// Prepares a response that hyper sends through `socket`. `version` is that of the request. What hyper has not
+/// written yet is charged to `account`.
 pub fn one_chunk_per_line<S>(
     mut response: Response<Body>,
     version: Version,
     socket: BufferedSocket<S>,
+    account: Account,
 ) -> Response<LineBody<S>> {
     // No other version has chunks.
     let length = response.extensions_mut().remove().filter(|_| version == Version::HTTP_11);
@@ -50,6 +53,7 @@ pub fn one_chunk_per_line<S>(
         body,
         length,
         socket,
+        account,
         flushed: None,
         unwritten: VecDeque::new(),
         remaining: 0,
@@ -61,12 +65,20 @@ pub struct LineBody<S> {
     body: Body,
     length: Option<LineLength>,
     socket: BufferedSocket<S>,
+    account: Account,
     /// Completes when hyper has written everything that precedes the long line.
     flushed: Option<oneshot::Receiver<()>>,
     /// At most one piece, and the framing around it.
     unwritten: VecDeque<Bytes>,
     /// The bytes of the long line that the body has not produced yet.
     remaining: usize,
+}
+
+impl<S> Drop for LineBody<S> {
+    fn drop(&mut self) {
+        // The head of the next request follows.
+        self.socket.expect_message(true);
+    }
 }
 
 impl<S: AsyncWrite + Unpin> LineBody<S> {
@@ -87,13 +99,13 @@ impl<S: AsyncWrite + Unpin> LineBody<S> {
 }
 
 impl<S: AsyncWrite + Unpin> http_body::Body for LineBody<S> {
-    type Data = Bytes;
+    type Data = Unsent;
     type Error = BoxError;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    ) -> Poll<Option<Result<Frame<Unsent>, BoxError>>> {
         let this = self.get_mut();
         loop {
             ready!(this.poll_write(cx))?;
@@ -104,7 +116,8 @@ impl<S: AsyncWrite + Unpin> http_body::Body for LineBody<S> {
                 this.unwritten.push_back(format!("{length:X}\r\n").into());
             }
             if this.remaining == 0 {
-                return Poll::Ready(frame.map(Ok));
+                let charge = |data| Unsent::new(&this.account, data, 0);
+                return Poll::Ready(frame.map(|frame| Ok(frame.map_data(charge))));
             }
             let piece = frame.and_then(|frame| frame.into_data().ok());
             let piece = piece.filter(|piece| piece.len() <= this.remaining);

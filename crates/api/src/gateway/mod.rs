@@ -66,6 +66,11 @@ pub async fn serve(
     }
 }
 
+/// The response to a request that has failed with `status`.
+pub(crate) fn error_response(status: &Status) -> Response<Body> {
+    error::response(status)
+}
+
 /// The response to a call whose client appears to have disconnected.
 pub(crate) fn cancelled() -> Response<Body> {
     error::response(&Status::cancelled("context canceled"))

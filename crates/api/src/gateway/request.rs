@@ -248,7 +248,7 @@ impl JsonSplitter {
             last
         } else {
             self.buffer.extend_from_slice(&last);
-            self.buffer.split().freeze()
+            std::mem::take(&mut self.buffer).freeze()
         };
         value.slice_ref(value.trim_ascii())
     }

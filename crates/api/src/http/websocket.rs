@@ -38,6 +38,8 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig
 use super::HttpRequestBody;
 use crate::state::Frontend;
 use crate::{gateway, v3rpc};
+use etched_net::budget::Charge;
+use etched_net::gather_writes::BufferedSocket;
 use etched_net::grpc::Body;
 use etched_net::plain::text;
 
@@ -47,6 +49,8 @@ const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const MESSAGE_EXTRA: usize = 64 << 10;
 /// Size of the read buffer of an idle connection.
 const READ_BUFFER: usize = 4 << 10;
+/// The memory of a WebSocket, in addition to that of its connection.
+const WEBSOCKET_BYTES: usize = 8 << 10;
 /// Timeout for closing a connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -149,7 +153,7 @@ type Socket<S> = WebSocketStream<S>;
 
 impl WebSocketCall {
     /// Serves the call on its connection until the client or the server ends the call.
-    pub async fn serve<S>(self, stream: S) -> io::Result<()>
+    pub async fn serve<S>(self, stream: BufferedSocket<S>) -> io::Result<()>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -159,15 +163,19 @@ impl WebSocketCall {
             .write_buffer_size(0)
             .max_message_size(Some(max_bytes))
             .max_frame_size(Some(max_bytes));
-        let socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await;
+        self.connection.account.add_fixed(WEBSOCKET_BYTES);
+        let write_buffer = self.connection.account.buffer(0);
+        stream.expect_message(true);
+        let socket =
+            WebSocketStream::from_raw_socket(stream.handle(), Role::Server, Some(config)).await;
         let (mut out, messages) = socket.split();
         let (sender, receiver) = mpsc::channel(1);
         let request = self.request.map(|()| HttpRequestBody::Messages(receiver));
         let respond = async {
             let response = gateway::serve(self.frontend, self.connection, request).await;
-            send(response.into_body(), &mut out).await
+            send(response.into_body(), &mut out, write_buffer).await
         };
-        let mut receiving = pin!(receive(messages, sender));
+        let mut receiving = pin!(receive(messages, sender, || stream.expect_message(true)));
         tokio::select! {
             () = receiving.as_mut() => {}
             sent = respond => {
@@ -186,13 +194,17 @@ impl WebSocketCall {
 }
 
 /// Passes the client's messages to the call until the client leaves. Ignores messages after the end of the call.
-async fn receive<S>(mut messages: SplitStream<Socket<S>>, body: mpsc::Sender<Bytes>)
-where
+async fn receive<S>(
+    mut messages: SplitStream<Socket<S>>,
+    body: mpsc::Sender<Bytes>,
+    on_message: impl Fn(),
+) where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     while let Some(Ok(message)) = messages.next().await {
         match message {
             Message::Text(_) | Message::Binary(_) => {
+                on_message();
                 // The newline keeps the JSON values of consecutive messages apart. Two numbers would otherwise merge.
                 let chunk = [&message.into_data()[..], b"\n"].concat();
                 let _ = body.send(chunk.into()).await;
@@ -204,14 +216,19 @@ where
 }
 
 /// Sends each line of a response as a WebSocket message. A line that spans several body chunks is sent as a fragmented
-/// message.
-async fn send<S>(mut body: Body, out: &mut SplitSink<Socket<S>, Message>) -> io::Result<()>
+/// message. `write_buffer` counts the library's copy of the longest chunk.
+async fn send<S>(
+    mut body: Body,
+    out: &mut SplitSink<Socket<S>, Message>,
+    mut write_buffer: Charge,
+) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let mut opcode = OpCode::Data(Data::Text);
     while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
         let Ok(mut chunk) = frame.map_err(io::Error::other)?.into_data() else { continue };
+        write_buffer.grow_to(chunk.len());
         let is_line = chunk.ends_with(b"\n");
         if is_line {
             chunk.truncate(chunk.len() - 1);
@@ -280,7 +297,9 @@ mod tests {
             WebSocketStream::from_raw_socket(server, Role::Server, None).await.split();
         let chunks_read = Arc::new(AtomicUsize::new(0));
         let body = Body::Chunks(Box::pin(Endless(Arc::clone(&chunks_read))));
-        let sent = tokio::time::timeout(Duration::from_secs(60), send(body, &mut out)).await;
+        let sent =
+            tokio::time::timeout(Duration::from_secs(60), send(body, &mut out, Charge::default()))
+                .await;
         assert!(sent.is_err(), "the send blocks");
         assert!((60..70).contains(&chunks_read.load(Ordering::Relaxed)), "{chunks_read:?}");
     }

@@ -11,6 +11,7 @@ pub(crate) mod client_closed;
 mod clients;
 mod frontend;
 pub(crate) mod held_keys;
+pub(crate) mod limits;
 pub(crate) mod memory;
 pub(crate) mod progress_budget;
 
@@ -22,6 +23,7 @@ use std::time::Instant;
 use etched_member::repair::corruption::PEER_HASHES_MAX;
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
+use etched_net::budget::ConnectionBudget;
 use etched_system::Budgets;
 use tokio::sync::Semaphore;
 use tonic::Code;
@@ -66,6 +68,8 @@ pub struct Shared {
     pub(super) progress_budget: ProgressBudget,
     /// The memory budget for requests and responses.
     pub(super) memory: Memory,
+    /// The memory budget for client connections and their calls.
+    pub(super) connection_budget: Arc<ConnectionBudget>,
     pub(super) spill: SpillFile,
     /// The keys in use by Lock and Campaign calls.
     pub(super) held_keys: HeldKeys,
@@ -127,6 +131,7 @@ impl Api {
         if let Some(limits) = shared.memory.spill_limits() {
             member.hub.enable_spill(limits, shared.spill.clone());
         }
+        member.auth.limit_tokens(limits::tokens_max(&member));
         let writes = ProposalQueue::new(Arc::clone(&member));
         Arc::new(Self { member, writes, run, shared: Arc::clone(shared) })
     }
@@ -146,6 +151,7 @@ impl Api {
             ("watch streams", self.watch_streams.load(Ordering::Relaxed)),
             ("lock keys", self.held_keys.count()),
             ("lock calls", self.locking.receiver_count()),
+            ("connection budget", self.connection_budget.used()),
             ("connections", self.draining.receiver_count()),
         ];
         loads.into_iter().filter(|(_, load)| *load > 0).map(|(name, _)| name).collect()
@@ -164,6 +170,13 @@ impl Api {
     }
 }
 
+/// Returns the size of the budget for connections. Exceeding it is an error, so it follows the hard limit.
+fn connection_bytes(budgets: Budgets) -> usize {
+    /// Room for one request of the largest size and its copies.
+    const BYTES_MIN: usize = 32 << 20;
+    budgets.hard_limit.map_or(usize::MAX, |limit| (limit / 4 * 3).max(BYTES_MIN))
+}
+
 impl Shared {
     fn new(
         frontend: Weak<Frontend>,
@@ -177,6 +190,7 @@ impl Shared {
             watch_streams: AtomicUsize::new(0),
             progress_budget: ProgressBudget::default(),
             memory: Memory::new(member.raft.budgets),
+            connection_budget: ConnectionBudget::new(connection_bytes(member.raft.budgets)),
             spill: SpillFile::default(),
             held_keys: HeldKeys::default(),
             slow_reads: SlowReads::new(),

@@ -27,13 +27,14 @@ use tokio::time::Instant as Deadline;
 use tonic::Status;
 
 use crate::state::{Api, Frontend};
+use etched_net::budget::OverBudget;
 use etched_net::grpc::{self, Body, Encoding, GrpcHeaders, GrpcRequestBody, Method, MethodKind};
 use etched_net::origin::CallContext;
 
 use call::call_guard::CallGuard;
 pub use call::redirect::Redirects;
 use call::redirect::{self, Client};
-use call::{Call, traced};
+use call::{Call, held, traced};
 pub use call::{ConnectionInfo, ConnectionRef, ResponseFuture};
 pub use read_pool::{ReadPool, ReadThreads};
 pub use services::prefetch::BLOCKING_THREADS;
@@ -65,7 +66,10 @@ pub fn serve(
         let api = (method == Method::LeaseKeepAlive).then(|| frontend.latest());
         api.filter(|api| api.member.lifecycle.is_published())
     };
-    let Some(api) = frontend.try_serving().or_else(api_for_renewals) else {
+    let refusal = request.extensions().get::<OverBudget>().copied();
+    let api_for_refusal = || refusal.map(|_| frontend.latest());
+    let Some(api) = frontend.try_serving().or_else(api_for_renewals).or_else(api_for_refusal)
+    else {
         let since = waits_since.unwrap_or_else(Deadline::now);
         let deadline = headers.call_timeout().and_then(|timeout| since.checked_add(timeout));
         let name = common_name.map(str::to_owned);
@@ -80,10 +84,12 @@ pub fn serve(
     connection.requests.add_request();
     let headers_checked =
         check_headers(&api.member.raft, &api.member.metrics, method, &headers, waits_since);
+    let admitted = refusal.map_or_else(|| connection.account.admit(held::by_call(method)), Err);
+    let admitted = headers_checked.and_then(|checked| Ok((checked, admitted?)));
     let credentials = || Credentials::new(headers.token(), common_name, headers.through_gateway);
     let caller = || (credentials(), connection.remote);
     let is_audited = api.member.audit.is_some();
-    let guard = CallGuard::new(
+    let mut guard = CallGuard::new(
         &frontend,
         method,
         headers.requires_leader,
@@ -100,8 +106,9 @@ pub fn serve(
     if method == Method::Authenticate {
         connection.redirects.record_login();
     }
-    let respond = move || match headers_checked {
-        Ok((encoding, deadline)) => {
+    let respond = move || match admitted {
+        Ok(((encoding, deadline), charge)) => {
+            guard.charge = charge;
             let compresses = encoding == Encoding::Gzip;
             let context = CallContext { compresses, waits_since, ..connection.origins.anonymous() };
             let call = Call {
@@ -279,9 +286,13 @@ fn dispatch_rare(
         Method::Compact => call
             .unary(request, |api, _, message, _| kv::compact(frontend, api, message, credentials)),
         Method::Watch => redirect::stream(call, |call| watch::watch(call, request, credentials)),
-        Method::LeaseGrant => call.unary(request, |api, context, message, body| {
-            lease::grant(frontend, api, context, message, body, credentials)
-        }),
+        Method::LeaseGrant => {
+            let grants = &call.connection.lease_grants;
+            let asked_before = grants.replace(grants.get().saturating_add(1));
+            call.unary(request, move |api, context, message, body| {
+                lease::grant(frontend, api, context, message, body, credentials, asked_before)
+            })
+        }
         Method::LeaseRevoke => call.unary(request, |api, context, message, body| {
             lease::revoke(frontend, api, context, message, body, credentials)
         }),

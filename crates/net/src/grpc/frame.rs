@@ -301,13 +301,12 @@ impl MessageReader {
 
     /// Takes a complete message out of the buffer.
     fn split_message(&mut self, length: usize) -> Bytes {
-        if self.buffer.is_empty() {
-            self.chunk.advance(PREFIX_LEN);
-            self.chunk.split_to(length)
-        } else {
-            self.buffer.advance(PREFIX_LEN);
-            self.buffer.split_to(length).freeze()
+        if !self.buffer.is_empty() {
+            // An idle stream must not keep the allocation of its largest message.
+            self.chunk = std::mem::take(&mut self.buffer).freeze();
         }
+        self.chunk.advance(PREFIX_LEN);
+        self.chunk.split_to(length)
     }
 
     /// Decompresses a message. Returns None if it is not compressed.

@@ -15,7 +15,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, Waker};
 
 use bytes::{Bytes, BytesMut};
 use h2::RecvStream;
@@ -23,6 +23,10 @@ use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 
 use super::windows::WindowOpener;
+use crate::budget::{Account, Charge};
+
+/// The reader may keep this much of an incomplete message without charging it to another budget.
+const INCOMPLETE_BYTES_MAX: usize = 8 << 10;
 
 /// The body of a request.
 #[derive(Debug)]
@@ -63,7 +67,10 @@ struct RecvBuffer {
     read: usize,
     /// Number of unread bytes last reported to `opener`.
     unread: usize,
+    /// The length of the chunk that the reader is working on.
+    in_use: usize,
     opener: WindowOpener,
+    charge: Charge,
 }
 
 impl RequestBody {
@@ -71,6 +78,7 @@ impl RequestBody {
     pub(super) fn new(
         mut stream: RecvStream,
         opener: &WindowOpener,
+        account: &Account,
         cx: &mut Context<'_>,
     ) -> (Self, Option<BodyReceiver>) {
         if stream.is_end_stream() {
@@ -99,7 +107,9 @@ impl RequestBody {
             has_full_window: false,
             read: 0,
             unread: 0,
+            in_use: 0,
             opener: opener.clone(),
+            charge: account.buffer(0),
         }));
         (Self::Streaming(BodyReader(Arc::clone(&recv_buf))), Some(BodyReceiver(recv_buf)))
     }
@@ -140,6 +150,12 @@ impl RecvBuffer {
         if before != self.unread {
             self.opener.on_unread(before, self.unread);
         }
+        self.update_charge();
+    }
+
+    fn update_charge(&mut self) {
+        let at_reader = self.in_use.max(self.read.min(INCOMPLETE_BYTES_MAX));
+        self.charge.resize(self.first.len() + self.rest.capacity() + at_reader);
     }
 }
 
@@ -194,13 +210,17 @@ impl RecvBuffer {
         let data = if !self.first.is_empty() {
             std::mem::take(&mut self.first)
         } else if !self.rest.is_empty() {
-            self.rest.split().freeze()
+            std::mem::take(&mut self.rest).freeze()
         } else if let Some(error) = self.error.take() {
             return Poll::Ready(Some(Err(error)));
         } else {
             let Some(stream) = &mut self.stream else { return Poll::Ready(None) };
             self.is_awaited = true;
-            let next = ready!(stream.poll_data(cx));
+            let Poll::Ready(next) = stream.poll_data(cx) else {
+                self.in_use = 0;
+                self.update_charge();
+                return Poll::Pending;
+            };
             self.is_awaited = false;
             match next {
                 Some(Ok(data)) => data,
@@ -211,6 +231,7 @@ impl RecvBuffer {
             release(stream, data.len());
         }
         self.has_read = true;
+        self.in_use = data.len();
         self.read = self.read.saturating_add(data.len());
         // The reader will now be busy with this chunk, so the exchange's task takes over draining.
         self.pause();
@@ -232,8 +253,10 @@ impl Drop for BodyReader {
         }
         recv_buf.first = Bytes::new();
         recv_buf.rest = BytesMut::new();
+        recv_buf.in_use = 0;
+        let read = std::mem::take(&mut recv_buf.read);
         recv_buf.report_unread();
-        recv_buf.opener.wide().on_request(recv_buf.read);
+        recv_buf.opener.wide().on_request(read);
     }
 }
 

@@ -8,7 +8,7 @@ use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use h2::server::SendResponse;
 use h2::{Reason, SendStream};
 use http::header::{CONNECTION, CONTENT_LENGTH, HeaderValue};
@@ -18,11 +18,16 @@ use tokio::sync::oneshot;
 use tonic::Code;
 
 use super::body::BodyReceiver;
+use crate::budget::{Account, Charge, Unsent};
 use crate::grpc::{Body, Splitter};
 
 /// A stream queues at most twice this many frames in h2, and then waits until they are written. h2's own limit counts
-/// only the payload, but a queued frame takes about 300 bytes however small it is.
+/// only the payload.
 const BATCH_FRAMES: u32 = 128;
+/// The memory of a queued frame, however small it is.
+const FRAME_BYTES: usize = 300;
+/// The memory that h2 keeps for an exchange that has ended, until the response is written.
+const ENDED_BYTES: usize = 2400;
 
 /// A response with this extension is not sent. Its stream is reset with REFUSED_STREAM instead.
 #[derive(Debug, Clone, Copy)]
@@ -34,9 +39,10 @@ type StreamError = h2::Error;
 /// Waits for the response and sends it. Returns early if the client cancels the request.
 pub(super) async fn run(
     response_future: impl Future<Output = Response<Body>>,
-    mut respond: SendResponse<Bytes>,
+    mut respond: SendResponse<QueuedData>,
     receiver: Option<BodyReceiver>,
     is_head: bool,
+    charge: Charge,
 ) {
     let mut response_future = std::pin::pin!(response_future);
     let response = poll_fn(|cx| {
@@ -65,7 +71,7 @@ pub(super) async fn run(
             }
         });
         let Some(first) = first.await else { return };
-        send_headers(response, first, &mut respond, receiver, is_head)
+        send_headers(response, first, &mut respond, receiver, is_head, charge.account())
     };
     let result = match started {
         Ok(Some(sending)) => sending.await,
@@ -98,9 +104,10 @@ fn poll_first_chunk(response: &mut Response<Body>, cx: &mut Context<'_>) -> Poll
 fn send_headers(
     response: Response<Body>,
     first: Bytes,
-    respond: &mut SendResponse<Bytes>,
+    respond: &mut SendResponse<QueuedData>,
     receiver: Option<BodyReceiver>,
     is_head: bool,
+    account: &Account,
 ) -> Result<Option<SendBody>, StreamError> {
     let (mut head, body) = response.into_parts();
     if let Some(length) = body.size_hint().exact().filter(|_| !is_headers_only(&body)) {
@@ -109,13 +116,35 @@ fn send_headers(
     // HTTP/2 forbids the `Connection` header.
     head.headers.remove(CONNECTION);
     let end_of_stream = is_head || body.is_end_stream();
+    if end_of_stream {
+        charge_headers(&mut head.headers, account);
+    }
     let stream = respond.send_response(Response::from_parts(head, ()), end_of_stream)?;
     let frames = MessageFrames::default();
-    let mut sending = SendBody { stream, body, waiting: None, frames, receiver };
+    let is_stream = matches!(body, Body::Stream(_));
+    let mut sending = SendBody {
+        stream,
+        body,
+        waiting: None,
+        is_stream,
+        frames,
+        receiver,
+        held: account.buffer(0),
+    };
     if !first.is_empty() {
         sending.queue(first);
     }
     Ok((!end_of_stream).then_some(sending))
+}
+
+/// Charges the headers that end an exchange until h2 has written them. h2 queues any number for a client that does not
+/// read, and a header value is the only part that can own the charge.
+fn charge_headers(headers: &mut HeaderMap, account: &Account) {
+    if let Some(value) = headers.values_mut().max_by_key(|value| value.len()) {
+        let unsent = Unsent::new(account, Bytes::copy_from_slice(value.as_bytes()), ENDED_BYTES);
+        *value = HeaderValue::from_maybe_shared(Bytes::from_owner(unsent))
+            .expect("the bytes come from a header value");
+    }
 }
 
 /// Whether this kind of response never has a body, such as a trailers-only gRPC response. Such a response needs no
@@ -126,13 +155,17 @@ fn is_headers_only(body: &Body) -> bool {
 
 /// Sends the body of a response.
 struct SendBody {
-    stream: SendStream<Bytes>,
+    stream: SendStream<QueuedData>,
     body: Body,
     /// Data waiting for flow-control capacity.
     waiting: Option<Bytes>,
+    /// Whether the body is a stream of messages.
+    is_stream: bool,
     /// Used only for a stream of messages.
     frames: MessageFrames,
     receiver: Option<BodyReceiver>,
+    /// Counts the latest chunk until h2 has all of it.
+    held: Charge,
 }
 
 impl Future for SendBody {
@@ -150,35 +183,39 @@ impl Future for SendBody {
             if this.waiting.is_some() {
                 ready!(this.poll_capacity(cx))?;
                 let data = this.waiting.take().unwrap_or_default();
-                if matches!(this.body, Body::Stream(_)) {
+                if this.is_stream {
                     this.frames.parts.push(data);
                 } else {
                     let end_of_stream = this.body.is_end_stream();
-                    this.stream.send_data(data, end_of_stream)?;
+                    this.send(data, end_of_stream)?;
                     if end_of_stream {
                         return Poll::Ready(Ok(()));
                     }
                 }
             }
-            ready!(this.frames.poll_send(cx, &mut this.stream))?;
+            ready!(this.frames.poll_send(cx, &mut this.stream, this.held.account()))?;
+            this.held.resize(0);
             match ready!(Pin::new(&mut this.body).poll_frame(cx)) {
-                None => return Poll::Ready(this.stream.send_data(Bytes::new(), true)),
+                None => return Poll::Ready(this.send(Bytes::new(), true)),
                 Some(Err(_)) => return this.reset(Reason::INTERNAL_ERROR),
                 Some(Ok(frame)) => match frame.into_data() {
                     // Only the trailers follow this data, so there is no need to wait for flow-control capacity.
                     Ok(data) if matches!(this.body, Body::Trailers) => {
-                        this.stream.send_data(data, false)?;
+                        this.send(data, false)?;
                     }
                     Ok(data) if data.is_empty() => {
                         if this.body.is_end_stream() {
-                            return Poll::Ready(this.stream.send_data(data, true));
+                            return Poll::Ready(this.send(data, true));
                         }
                     }
                     Ok(data) => this.queue(data),
                     Err(frame) => {
-                        let trailers = frame.into_trailers().unwrap_or_default();
+                        let mut trailers = frame.into_trailers().unwrap_or_default();
                         if !this.frames.parts.is_complete() {
                             return this.reset(reset_reason(&trailers));
+                        }
+                        if this.is_stream {
+                            charge_headers(&mut trailers, this.held.account());
                         }
                         return Poll::Ready(this.stream.send_trailers(trailers));
                     }
@@ -193,7 +230,15 @@ impl SendBody {
     /// window, so none may reserve more. With less, h2 would cut a message on each stream that waits for that window.
     fn queue(&mut self, data: Bytes) {
         self.stream.reserve_capacity(data.len());
+        self.held.resize(data.len());
         self.waiting = Some(data);
+    }
+
+    /// Passes data to h2 that may be the last of the exchange.
+    fn send(&mut self, data: Bytes, end_of_stream: bool) -> Result<(), StreamError> {
+        self.held.resize(0);
+        let data = Unsent::new(self.held.account(), data, ENDED_BYTES);
+        self.stream.send_data(QueuedData { data, _written: None }, end_of_stream)
     }
 
     /// Resets the stream of a response that cannot be completed. Sending a status in the middle of a message would look
@@ -225,15 +270,24 @@ struct MessageFrames {
     written: Option<oneshot::Receiver<()>>,
 }
 
-/// The last frame of a batch. h2 drops it once it is written.
-struct LastFrame {
-    data: Bytes,
-    _written: oneshot::Sender<()>,
+/// The payload of DATA frames. h2 drops it once it is written.
+pub(super) struct QueuedData {
+    data: Unsent,
+    /// Set in the last frame of a batch.
+    _written: Option<oneshot::Sender<()>>,
 }
 
-impl AsRef<[u8]> for LastFrame {
-    fn as_ref(&self) -> &[u8] {
-        &self.data
+impl Buf for QueuedData {
+    fn remaining(&self) -> usize {
+        self.data.remaining()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        self.data.chunk()
+    }
+
+    fn advance(&mut self, count: usize) {
+        self.data.advance(count);
     }
 }
 
@@ -242,7 +296,8 @@ impl MessageFrames {
     fn poll_send(
         &mut self,
         cx: &mut Context<'_>,
-        stream: &mut SendStream<Bytes>,
+        stream: &mut SendStream<QueuedData>,
+        account: &Account,
     ) -> Poll<Result<(), StreamError>> {
         loop {
             let ends_batch = self.count == BATCH_FRAMES - 1;
@@ -251,16 +306,17 @@ impl MessageFrames {
                 let _ = ready!(Pin::new(written).poll(cx));
                 self.written = None;
             }
-            let Some(mut data) = self.parts.next_part(usize::MAX) else {
+            let Some(data) = self.parts.next_part(usize::MAX) else {
                 return Poll::Ready(Ok(()));
             };
             self.count = (self.count + 1) % BATCH_FRAMES;
-            if ends_batch {
+            let sender = ends_batch.then(|| {
                 let (sender, written) = oneshot::channel();
                 self.written = Some(written);
-                data = Bytes::from_owner(LastFrame { data, _written: sender });
-            }
-            stream.send_data(data, false)?;
+                sender
+            });
+            let data = Unsent::new(account, data, FRAME_BYTES);
+            stream.send_data(QueuedData { data, _written: sender }, false)?;
         }
     }
 }

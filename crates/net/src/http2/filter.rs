@@ -113,6 +113,11 @@ impl Filter {
         is_short.then(|| std::mem::take(&mut self.partial))
     }
 
+    /// The memory of the incomplete frames.
+    pub(super) const fn buffered_bytes(&self) -> usize {
+        self.partial.capacity()
+    }
+
     /// Puts the partial frame back, because no more bytes have arrived.
     pub(super) fn restore_partial_frame(&mut self, partial: Vec<u8>) {
         self.partial = partial;

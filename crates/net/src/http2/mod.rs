@@ -44,15 +44,16 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::Bytes;
 use h2::server::{Builder, Handshake};
 use http::{Method, Request, Response};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
+use crate::budget::Account;
 use crate::grpc::Body;
 
 pub use body::RequestBody;
+use exchange::QueuedData;
 pub use exchange::RefusedStream;
 pub use filter::PREFACE;
 pub use first_request::first_request;
@@ -76,6 +77,10 @@ const RESET_STREAMS_MAX: usize = 100_000;
 /// Maximum number of response bytes buffered per stream. A low memory limit reduces this to the stream's initial
 /// window.
 const SEND_BUFFER: u32 = 256 << 10;
+/// The memory of a request in progress, without its headers.
+const REQUEST_BYTES: usize = 3 << 10;
+/// The memory of a header, without its name and value.
+const HEADER_BYTES: usize = 128;
 
 /// The settings of a connection.
 #[derive(Debug, Clone, Copy)]
@@ -98,6 +103,7 @@ pub struct Connection<S, A> {
     last_received: LastReceived,
     keep_alive: Option<KeepAlive>,
     opener: WindowOpener,
+    account: Account,
     /// The connection window as configured in h2, and its upper limit.
     window: usize,
     window_max: usize,
@@ -105,8 +111,8 @@ pub struct Connection<S, A> {
 }
 
 enum State<S> {
-    Handshaking(Handshake<FilteredSocket<S>, Bytes>),
-    Open(h2::server::Connection<FilteredSocket<S>, Bytes>),
+    Handshaking(Handshake<FilteredSocket<S>, QueuedData>),
+    Open(h2::server::Connection<FilteredSocket<S>, QueuedData>),
 }
 
 impl<S, A, F> Connection<S, A>
@@ -117,6 +123,18 @@ where
 {
     /// Serves the client of `socket`, from which nothing has been read yet. `handler` is called for each request.
     pub fn new(socket: S, remote: Option<SocketAddr>, settings: Settings, handler: A) -> Self {
+        Self::with_account(socket, remote, settings, Account::default(), handler)
+    }
+
+    /// As [`Self::new`], and charges requests and buffers to `account`. A request that does not fit has the extension
+    /// [`OverBudget`](crate::budget::OverBudget), and `handler` must refuse it at once.
+    pub fn with_account(
+        socket: S,
+        remote: Option<SocketAddr>,
+        settings: Settings,
+        account: Account,
+        handler: A,
+    ) -> Self {
         let first = windows::initial_window(settings.memory_limit);
         let opener = WindowOpener::default();
         *opener.wide() = WideWindows::new(first, settings.memory_limit);
@@ -133,8 +151,9 @@ where
             .max_send_buffer_size(SEND_BUFFER.min(first) as usize);
         let last_received = LastReceived::new(Cell::new(Instant::now()));
         let windows = Windows::new(first, opener.clone());
-        let socket =
+        let mut socket =
             FilteredSocket::new(socket, remote, LastReceived::clone(&last_received), windows);
+        socket.charge = account.buffer(0);
         let state = State::Handshaking(builder.handshake(socket));
         let ping_settings = settings.keepalive;
         Self {
@@ -144,6 +163,7 @@ where
             last_received,
             keep_alive: None,
             opener,
+            account,
             window,
             window_max: UNREAD_BYTES_MAX + WAITING_REQUESTS_MAX * first as usize,
             is_shutting_down: false,
@@ -209,10 +229,23 @@ where
             };
             let (request, respond) = accepted?;
             let is_head = request.method() == Method::HEAD;
-            let (head, stream) = request.into_parts();
-            let (body, receiver) = RequestBody::new(stream, &this.opener, cx);
+            let (mut head, stream) = request.into_parts();
+            let charge = this.account.admit(request_bytes(&head)).unwrap_or_else(|refusal| {
+                head.extensions.insert(refusal);
+                this.account.buffer(0)
+            });
+            let (body, receiver) = RequestBody::new(stream, &this.opener, &this.account, cx);
             let response_future = (this.handler)(Request::from_parts(head, body));
-            tokio::task::spawn_local(exchange::run(response_future, respond, receiver, is_head));
+            let exchange = exchange::run(response_future, respond, receiver, is_head, charge);
+            tokio::task::spawn_local(exchange);
         }
     }
+}
+
+fn request_bytes(head: &http::request::Parts) -> usize {
+    let path = head.uri.path_and_query().map_or(0, |path| path.as_str().len());
+    let authority = head.uri.authority().map_or(0, |authority| authority.as_str().len());
+    let headers =
+        head.headers.iter().map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len());
+    REQUEST_BYTES + path + authority + headers.sum::<usize>()
 }

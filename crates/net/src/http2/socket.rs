@@ -13,6 +13,7 @@ use super::filter::Filter;
 use super::keepalive::LastReceived;
 use super::refusals::{self, ErrorFrameScanner};
 use super::windows::Windows;
+use crate::budget::Charge;
 
 /// A socket that passes on only the bytes that h2 accepts.
 pub(super) struct FilteredSocket<S> {
@@ -25,6 +26,8 @@ pub(super) struct FilteredSocket<S> {
     /// Buffered or rewritten bytes, and how many of them h2 has read.
     ready: Vec<u8>,
     consumed: usize,
+    /// Counts incomplete headers.
+    pub(super) charge: Charge,
 }
 
 impl<S> FilteredSocket<S> {
@@ -45,6 +48,7 @@ impl<S> FilteredSocket<S> {
             windows,
             ready: Vec::new(),
             consumed: 0,
+            charge: Charge::default(),
         }
     }
 }
@@ -80,6 +84,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for FilteredSocket<S> {
             }
             this.last_received.set(Instant::now());
             let filtered_len = this.filter.feed(received, &mut this.ready);
+            this.charge.resize(this.filter.buffered_bytes());
             buffer.set_filled(before + filtered_len);
             if filtered_len > 0 {
                 return Poll::Ready(Ok(()));

@@ -25,12 +25,14 @@ use tonic::{Code, Status};
 use super::read_pool::on_read_pool;
 use crate::state::{Api, ClientCounters, Frontend};
 use call_guard::CallGuard;
+use etched_net::budget::{Account, Charge};
 use etched_net::grpc::{self, Body, Encoding, Framed, GrpcRequestBody, MessageReader, Method};
 use etched_net::origin::{CallContext, CallerResolver};
 use intake::RequestMemory;
 use slow::{PendingRequest, SlowRequest};
 
 pub(super) mod call_guard;
+pub(super) mod held;
 pub(crate) mod intake;
 pub(super) mod phase_bound;
 pub(super) mod redirect;
@@ -51,6 +53,10 @@ pub type ConnectionRef = Rc<ConnectionInfo>;
 
 /// The addresses, counters and shutdown state of a connection.
 pub struct ConnectionInfo {
+    /// What the connection and its calls hold in memory.
+    pub account: Account,
+    /// The number of LeaseGrant calls so far.
+    pub lease_grants: Cell<u32>,
     /// The local address, if requests are traced. None for a unix socket.
     pub local: Option<SocketAddr>,
     /// The address of the client. None for a unix socket.
@@ -150,6 +156,7 @@ impl Call {
         // The message stays charged to the memory budget until the response is ready, because it waits for admission
         // and for apply.
         let (body, context, _memory) = self.read_unary_body(reader).await?;
+        let _charge = self.receive(&body)?;
         let mut api = match self.frontend.try_serving().filter(|api| !redirect::applies(self, api))
         {
             Some(api) => api,
@@ -239,7 +246,7 @@ impl Call {
         let body = intake::next(&self.frontend, self.context, &mut reader)
             .await?
             .ok_or_else(|| Status::internal("unexpected EOF"))?;
-        self.guard.on_request(&body);
+        self.guard.message_charge.set(self.receive(&body)?);
         let message = decode_streamed(self.method, body.clone())?;
         if intake::next(&self.frontend, self.context, &mut reader).await?.is_some() {
             return Err(Status::internal(
@@ -268,8 +275,15 @@ impl Call {
             Err(_) if reader.is_truncated() => return Err(Status::unknown("unexpected EOF")),
             Err(status) => return Err(status),
         };
-        self.guard.on_request(&body);
         Ok((body, context, memory))
+    }
+
+    /// Admits the only message of a call. Nothing may decode the message before this, not even the audit log.
+    fn receive(&self, body: &Bytes) -> Result<Charge, Status> {
+        let bytes = held::by_message(&self.frontend.config, self.method, body)?;
+        let charge = self.connection.account.admit(bytes)?;
+        self.guard.on_request(body);
+        Ok(charge)
     }
 
     pub(super) fn reader(&self, request: Request<GrpcRequestBody>) -> MessageReader {

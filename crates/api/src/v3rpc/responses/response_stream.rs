@@ -14,7 +14,7 @@ use crate::state::Frontend;
 use etched_net::grpc::{ChunkSource, Method, push_frame};
 
 /// Maximum number of chunks queued per stream. The producer waits when the queue is full.
-const WAITING_MAX: usize = 16;
+const WAITING_MAX: usize = 1;
 /// Target size of a chunk, which equals the size of one HTTP/2 frame.
 const CHUNK_BYTES: usize = 16 << 10;
 

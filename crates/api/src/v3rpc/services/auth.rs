@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use etched_apply::error::Error;
 use etched_apply::raft_request::{AuthRequest, RequestKind};
-use etched_apply::response::{ApplyResponse, AuthResponse};
+use etched_apply::response::{ApplyResponse, AuthResponse, Outcome};
 use etched_auth_store::Action;
 use etched_authentication::{Credentials, Passwords};
 use etched_member::auth::exposure;
@@ -19,11 +19,14 @@ use prost::Message;
 use tonic::{Request, Status};
 
 use crate::admission::writes::ProposalQueue;
+use crate::state::limits;
 use crate::tonic_services::auth_server::Auth;
 use crate::v3rpc::responses::reply::{Reply, mismatch};
 
 /// Maximum length of a user or role name. Snapshots store these names as bbolt keys, which have this limit.
 const NAME_BYTES_MAX: usize = 32_768;
+/// A password change up to this size is never refused for lack of memory.
+const PASSWORD_CHANGE_BYTES: usize = 1 << 10;
 
 fn check_name(name: &str) -> Result<(), Error> {
     if name.len() > NAME_BYTES_MAX { Err(Error::RequestTooLarge) } else { Ok(()) }
@@ -56,13 +59,44 @@ impl AuthService {
             // applied yet may have invalidated the token.
             self.member.authorizer.catch_up_for_proposal().await?;
         }
-        let outcome = self.writes.execute(self.context, credentials, kind, body, 0).await?;
+        let outcome = self.execute(credentials, kind, body).await?;
         match outcome.result? {
             ApplyResponse::Auth(response) => {
                 Ok((Some(self.member.raft.header(outcome.revision)), *response))
             }
             _ => Err(mismatch()),
         }
+    }
+
+    /// Passes a request to the admission queue, unless it would exceed the budget for users and roles.
+    async fn execute(
+        &self,
+        credentials: &Credentials,
+        kind: RequestKind,
+        body: &[u8],
+    ) -> Result<Outcome, Status> {
+        use RequestKind::{
+            AuthRoleAdd, AuthRoleGet, AuthRoleGrantPermission, AuthRoleList, AuthUserAdd,
+            AuthUserChangePassword, AuthUserGrantRole, AuthUserList,
+        };
+        let may_grow = match kind {
+            AuthUserAdd | AuthUserGrantRole | AuthRoleAdd | AuthRoleGrantPermission => true,
+            // A client can send any bytes as the hash.
+            AuthUserChangePassword => body.len() > PASSWORD_CHANGE_BYTES,
+            _ => false,
+        };
+        if may_grow && let Err(refusal) = limits::check_users(&self.member, body.len()) {
+            self.member.authorizer.authorize(credentials, Action::Admin)?;
+            return Err(refusal);
+        }
+        // These requests can copy most of the store, so few of them may be in flight if it is large.
+        let work = match kind {
+            AuthUserList | AuthRoleList | AuthRoleGet | AuthRoleGrantPermission => {
+                self.member.auth.users().memory_bytes()
+            }
+            _ => 0,
+        };
+        Ok(self.writes.execute(self.context, credentials, kind, body, work).await?)
     }
 
     /// Proposes the client's request, for methods whose response is only a header.
@@ -137,8 +171,7 @@ impl Auth for AuthService {
             ));
         }
         let kind = RequestKind::AuthRoleGrantPermission;
-        let outcome =
-            self.writes.execute(self.context, &self.credentials, kind, &self.body, 0).await?;
+        let outcome = self.execute(&self.credentials, kind, &self.body).await?;
         outcome.result?;
         let header = Some(self.member.raft.header(outcome.revision));
         Ok(pb::AuthRoleGrantPermissionResponse { header }.into())

@@ -19,7 +19,7 @@ use etched_proto::etcdserverpb as pb;
 use prost::Message;
 use tonic::Status;
 
-use crate::state::{Api, Frontend};
+use crate::state::{Api, Frontend, limits};
 use crate::v3rpc::read_pool::on_read_pool;
 use crate::v3rpc::responses::buffered_response::{self, Reservation};
 use crate::v3rpc::responses::estimate::{DELETE_COST, KEY_BYTES};
@@ -33,6 +33,7 @@ const INLINE_LEASES_MAX: usize = 1000;
 /// Bytes of memory for each lease of a list.
 const LISTED_BYTES: usize = 16;
 
+/// `asked_before` is the number of earlier grants on the same connection.
 pub(crate) async fn grant(
     frontend: Arc<Frontend>,
     api: Arc<Api>,
@@ -40,9 +41,11 @@ pub(crate) async fn grant(
     mut request: pb::LeaseGrantRequest,
     mut body: Bytes,
     credentials: Credentials,
+    asked_before: u32,
 ) -> Result<Framed, Status> {
     api.member.space.check_quota(quota::LEASE_COST)?;
     let api = frontend.authorize_proposal(api, &credentials, Action::Authenticated).await?;
+    limits::check_leases(&api.member, asked_before)?;
     if request.id == etched_lease::NO_LEASE {
         request.id = unused_id(&api.member.leases, &api.member.raft);
         body = request.encode_to_vec().into();

@@ -21,6 +21,7 @@ use etched_proto::etcdserverpb as pb;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
+use crate::state::limits;
 use crate::tonic_services::maintenance_server::Maintenance;
 use crate::v3rpc::read_pool::on_read_pool;
 use crate::v3rpc::responses::reply::{Reply, mismatch, read_error};
@@ -58,6 +59,9 @@ impl Maintenance for MaintenanceService {
         self.member.authorizer.authorize_linearizable(&self.credentials, action).await?;
         // Reject an unknown action here. etcd proposes it, and then crashes when applying it.
         AlarmAction::try_from(request.action).map_err(|_| Error::UnknownMethod)?;
+        if request.action() == AlarmAction::Activate {
+            limits::check_alarms(&self.member)?;
+        }
         let outcome =
             self.member.proposals.submit(&self.credentials, RequestKind::Alarm, &self.body).await?;
         let ApplyResponse::Alarms(alarms) = outcome.result? else { return Err(mismatch()) };

@@ -40,6 +40,8 @@ use etched_net::origin::CallContext;
 
 /// Maximum number of renewals in one batch. A full batch occupies the thread for less than a millisecond.
 const BATCH_MAX: usize = 2048;
+/// The memory of a pending renewal and its response.
+const RENEWAL_BYTES: usize = 192;
 /// Shutdown does not end a stream that is younger than this, because many clients open a stream for each renewal. An
 /// older stream gets no extra time, so that its client learns of the stop when its other calls begin to fail.
 const STOP_GRACE: Duration = Duration::from_millis(300);
@@ -89,6 +91,8 @@ async fn run(
     let mut ids = Vec::new();
     let mut renewed = Vec::new();
     let mut end = None;
+    let full_capacity = renewals.capacity();
+    let mut queues = connection.account.buffer(0);
     let mut must_catch_up = api.member.authorizer.may_have_auth();
     let grace_end = Instant::now() + STOP_GRACE;
     let mut stop = pin!(async {
@@ -139,6 +143,7 @@ async fn run(
                 let refused = remove_refused(&api.member, credentials, &mut ids).await;
                 end = refused.map(|error| Err(error.into())).or(ended);
                 renewals.add(&ids);
+                queues.grow_to(full_capacity.saturating_sub(renewals.capacity()) * RENEWAL_BYTES);
                 if ids.len() == BATCH_MAX {
                     // More requests may be waiting, but let the other tasks on this thread run first.
                     yield_now().await;

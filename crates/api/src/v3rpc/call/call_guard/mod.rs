@@ -2,7 +2,7 @@
 
 mod audited;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -25,6 +25,7 @@ use tonic::{Code, Status};
 
 use super::phase_bound::end_when;
 use crate::state::{ClientCounters, Frontend};
+use etched_net::budget::Charge;
 use etched_net::grpc::{self, Body, ChunkSource, Encoding, Framed, Method};
 
 use audited::AuditedCall;
@@ -39,6 +40,10 @@ pub(crate) struct CallGuard {
     details: Option<Box<Details>>,
     /// Whether the call's stream must end once the member has been without a leader for too long.
     pub(crate) requires_leader: bool,
+    /// The call's part of the connection budget.
+    pub(crate) charge: Charge,
+    /// The part for the request of a call with a streaming response.
+    pub(super) message_charge: Cell<Charge>,
 }
 
 struct Details {
@@ -74,6 +79,8 @@ impl CallGuard {
             client,
             details,
             requires_leader,
+            charge: Charge::default(),
+            message_charge: Cell::default(),
         }
     }
 

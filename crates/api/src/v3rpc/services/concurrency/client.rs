@@ -19,7 +19,7 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use super::super::kv::status;
-use crate::state::{Api, Frontend};
+use crate::state::{Api, Frontend, limits};
 use crate::v3rpc::read_pool::on_read_pool;
 use crate::v3rpc::responses::reply::{Reply, mismatch, read_error};
 
@@ -75,6 +75,8 @@ pub(super) async fn lease_or_grant(client: &Client, requested: i64) -> Result<i6
     let api = frontend.serving().await?;
     api.member.space.check_quota(quota::LEASE_COST)?;
     let api = frontend.authorize_proposal(api, credentials, Action::Authenticated).await?;
+    // These grants are not counted per connection, so they get none of the reserve.
+    limits::check_leases(&api.member, u32::MAX)?;
     let id = api.member.raft.next_lease_id();
     let request = pb::LeaseGrantRequest { ttl: SESSION_TTL, id };
     client.propose(RequestKind::LeaseGrant, &request.encode_to_vec(), 0).await?;

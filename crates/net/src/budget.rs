@@ -1,0 +1,403 @@
+//! The budget for the memory that client connections hold: the connections themselves, their calls, and their buffers.
+//!
+//! ```text
+//! ConnectionBudget ──open──> Account (one per connection) ──admit──> Charge for a call, or a refusal
+//!                                                         └─buffer─> Charge for bytes that are already in memory
+//! ```
+//!
+//! | part of the budget in use | effect |
+//! | --- | --- |
+//! | over 3/4 | Connections that hold a sixteenth of the budget get no further calls. |
+//! | over 7/8 | Only connections that hold less than [`LIGHT_BYTES`] get further calls. |
+//! | all | Connections are closed until a sixteenth is free, in the order of [`Rank`]. |
+//!
+//! Nothing waits for this budget. A new connection is always accepted, so that a flood cannot keep other clients out.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// The memory of a plaintext connection without calls.
+const CONNECTION_BYTES: usize = 26 << 10;
+/// A connection that holds less than this is never refused a call.
+const LIGHT_BYTES: usize = 256 << 10;
+/// A connection is idle once it has had no call for this long.
+const IDLE_AFTER: Duration = Duration::from_secs(30);
+
+/// The refusal of a call. It holds the size of the budget.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("etched: too many requests for the server's budget of {0} bytes for connections and calls")]
+pub struct OverBudget(usize);
+
+impl From<OverBudget> for tonic::Status {
+    fn from(refusal: OverBudget) -> Self {
+        Self::resource_exhausted(refusal.to_string())
+    }
+}
+
+/// The budget that the client connections of one member share.
+#[derive(Debug)]
+pub struct ConnectionBudget {
+    bytes: usize,
+    /// The sum of all accounts that are not closed.
+    used: AtomicUsize,
+    /// The accounts by their numbers, which increase.
+    accounts: Mutex<BTreeMap<u64, Weak<AccountState>>>,
+}
+
+impl ConnectionBudget {
+    pub fn new(bytes: usize) -> Arc<Self> {
+        Arc::new(Self { bytes, used: AtomicUsize::new(0), accounts: Mutex::default() })
+    }
+
+    /// The bytes in use.
+    pub fn used(&self) -> usize {
+        self.used.load(Ordering::Relaxed)
+    }
+
+    /// Opens the account of a new connection. `address` is `None` for a Unix socket.
+    pub fn open(self: &Arc<Self>, address: Option<IpAddr>) -> Account {
+        let mut accounts = self.accounts.lock();
+        let number = accounts.last_key_value().map_or(0, |(last, _)| last + 1);
+        let usage =
+            Usage { fixed: 0, calls: 0, buffers: 0, last_call: Instant::now(), is_closed: false };
+        let state = Arc::new(AccountState {
+            budget: Arc::clone(self),
+            number,
+            address,
+            usage: Mutex::new(usage),
+            on_close: Notify::new(),
+        });
+        accounts.insert(number, Arc::downgrade(&state));
+        drop(accounts);
+        let account = Account(Some(state));
+        account.add_fixed(CONNECTION_BYTES);
+        account
+    }
+
+    /// Closes connections until a sixteenth of the budget is free, so that this search is rare. `cause` has just grown.
+    /// It is spared if it holds little, because it may be a client that reconnects during a flood.
+    #[cold]
+    fn make_room(&self, cause: &AccountState) {
+        let accounts: Vec<_> = self.accounts.lock().values().filter_map(Weak::upgrade).collect();
+        let mut by_address = BTreeMap::new();
+        let mut ranked = Vec::new();
+        for account in &accounts {
+            let usage = *account.usage.lock();
+            if usage.is_closed {
+                continue;
+            }
+            *by_address.entry(account.address).or_insert(0) += usage.total();
+            if account.number != cause.number || usage.total() >= LIGHT_BYTES {
+                ranked.push((account, usage));
+            }
+        }
+        let now = Instant::now();
+        ranked.sort_by_cached_key(|(account, usage)| Rank {
+            address_bytes: by_address[&account.address],
+            large_buffers: Some(usage.buffers).filter(|bytes| *bytes >= LIGHT_BYTES),
+            is_idle: usage.calls == 0 && now - usage.last_call >= IDLE_AFTER,
+            number: account.number,
+        });
+        let Some(address) = ranked.last().map(|(account, _)| account.address) else { return };
+        let mut closed = 0;
+        while self.used() > self.bytes - self.bytes / 16
+            && let Some((account, _)) = ranked.pop()
+        {
+            account.close();
+            closed += 1;
+        }
+        tracing::warn!(
+            closed,
+            "remote-addr" = address.map(|address| address.to_string()),
+            "budget-bytes" = self.bytes,
+            "closed client connections that exceeded the memory budget for connections and calls"
+        );
+    }
+}
+
+/// The connection with the highest rank is closed first. The fields are compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// What all connections from the same IP address hold.
+    address_bytes: usize,
+    /// The client has left this much unread or incomplete.
+    large_buffers: Option<usize>,
+    is_idle: bool,
+    /// The newest goes first, so that a flood does not displace established clients.
+    number: u64,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Usage {
+    fixed: usize,
+    calls: usize,
+    buffers: usize,
+    last_call: Instant,
+    /// A closed account no longer counts, because its connection is about to be dropped.
+    is_closed: bool,
+}
+
+impl Usage {
+    const fn total(&self) -> usize {
+        self.fixed + self.calls + self.buffers
+    }
+}
+
+#[derive(Debug)]
+struct AccountState {
+    budget: Arc<ConnectionBudget>,
+    number: u64,
+    address: Option<IpAddr>,
+    usage: Mutex<Usage>,
+    on_close: Notify,
+}
+
+impl AccountState {
+    fn update(&self, change: impl FnOnce(&mut Usage)) {
+        let mut usage = self.usage.lock();
+        let before = usage.total();
+        change(&mut usage);
+        if usage.is_closed {
+            return;
+        }
+        let Some(growth) = usage.total().checked_sub(before) else {
+            self.budget.used.fetch_sub(before - usage.total(), Ordering::Relaxed);
+            return;
+        };
+        let used = self.budget.used.fetch_add(growth, Ordering::Relaxed) + growth;
+        drop(usage);
+        if used > self.budget.bytes {
+            self.budget.make_room(self);
+        }
+    }
+
+    fn close(&self) {
+        let mut usage = self.usage.lock();
+        if !std::mem::replace(&mut usage.is_closed, true) {
+            self.budget.used.fetch_sub(usage.total(), Ordering::Relaxed);
+            self.on_close.notify_one();
+        }
+    }
+
+    fn admits(&self, bytes: usize) -> bool {
+        let budget = self.budget.bytes;
+        let used = self.budget.used() + bytes;
+        let own = || self.usage.lock().total() + bytes;
+        // One call may need a quarter at most, because its copies are not all counted.
+        bytes <= budget / 4
+            && (used <= budget / 4 * 3
+                || own() < LIGHT_BYTES
+                || used <= budget / 8 * 7 && own() < budget / 16)
+    }
+}
+
+impl Drop for AccountState {
+    fn drop(&mut self) {
+        self.close();
+        self.budget.accounts.lock().remove(&self.number);
+    }
+}
+
+/// What one connection holds. Clones share the account. The default belongs to no budget, and counts nothing.
+#[derive(Debug, Clone, Default)]
+pub struct Account(Option<Arc<AccountState>>);
+
+impl Account {
+    /// Counts memory that the connection holds until it ends.
+    pub fn add_fixed(&self, bytes: usize) {
+        self.update(|usage| usage.fixed += bytes);
+    }
+
+    /// Counts memory that a call is about to use.
+    ///
+    /// # Errors
+    /// The call must be refused.
+    pub fn admit(&self, bytes: usize) -> Result<Charge, OverBudget> {
+        if let Some(state) = self.0.as_ref().filter(|state| !state.admits(bytes)) {
+            return Err(OverBudget(state.budget.bytes));
+        }
+        Ok(self.charge(Kind::Call, bytes))
+    }
+
+    /// Counts bytes that are already in memory. They cannot be refused, but they can get the connection closed.
+    pub fn buffer(&self, bytes: usize) -> Charge {
+        self.charge(Kind::Buffer, bytes)
+    }
+
+    /// Completes when the connection must be dropped. Only one task may wait for this.
+    pub async fn closed(&self) {
+        match &self.0 {
+            Some(state) => state.on_close.notified().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    fn charge(&self, kind: Kind, bytes: usize) -> Charge {
+        let mut charge = Charge { account: self.clone(), kind, bytes: 0 };
+        charge.resize(bytes);
+        charge
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Usage)) {
+        if let Some(state) = &self.0 {
+            state.update(change);
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+enum Kind {
+    Call,
+    #[default]
+    Buffer,
+}
+
+/// Bytes that count for an account until this is dropped.
+#[derive(Debug, Default)]
+pub struct Charge {
+    account: Account,
+    kind: Kind,
+    bytes: usize,
+}
+
+impl Charge {
+    pub fn resize(&mut self, bytes: usize) {
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        if before == bytes {
+            return;
+        }
+        self.account.update(|usage| match self.kind {
+            Kind::Buffer => usage.buffers = usage.buffers + bytes - before,
+            Kind::Call => {
+                usage.calls = usage.calls + bytes - before;
+                if usage.calls == 0 {
+                    usage.last_call = Instant::now();
+                }
+            }
+        });
+    }
+
+    /// Resizes the charge for a buffer that never shrinks.
+    pub fn grow_to(&mut self, bytes: usize) {
+        self.resize(bytes.max(self.bytes));
+    }
+
+    pub(crate) const fn account(&self) -> &Account {
+        &self.account
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.resize(0);
+    }
+}
+
+/// Part of a response, which counts until the HTTP library has written it.
+#[derive(Debug)]
+pub struct Unsent {
+    data: Bytes,
+    _charge: Charge,
+}
+
+impl Unsent {
+    /// `overhead` is the memory that the library needs to queue the data.
+    pub fn new(account: &Account, data: Bytes, overhead: usize) -> Self {
+        Self { _charge: account.buffer(data.len() + overhead), data }
+    }
+}
+
+impl AsRef<[u8]> for Unsent {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+impl Buf for Unsent {
+    fn remaining(&self) -> usize {
+        self.data.len()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        &self.data
+    }
+
+    fn advance(&mut self, count: usize) {
+        self.data.advance(count);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn open(budget: &Arc<ConnectionBudget>, host: u8) -> Account {
+        budget.open(Some(IpAddr::from([127, 0, 0, host])))
+    }
+
+    fn is_closed(account: &Account) -> bool {
+        account.0.as_ref().is_some_and(|state| state.usage.lock().is_closed)
+    }
+
+    fn fill(account: &Account) -> Vec<Charge> {
+        std::iter::from_fn(|| account.admit(8 << 10).ok()).collect()
+    }
+
+    #[test]
+    fn calls_of_heavy_connections_are_refused_first_and_nothing_is_closed() {
+        let budget = ConnectionBudget::new(64 * MIB);
+        let accounts = [1; 6].map(|host| open(&budget, host));
+        let calls = accounts.each_ref().map(fill);
+        let mebibytes = calls.each_ref().map(|calls| (calls.len() + 32) / 128);
+        assert_eq!(mebibytes, [48, 4, 4, 0, 0, 0]);
+        assert!(calls[5].len() > 20);
+        assert!(!accounts.iter().any(is_closed));
+        drop((calls, accounts));
+        assert_eq!(budget.used(), 0);
+        assert!(budget.accounts.lock().is_empty());
+    }
+
+    #[test]
+    fn unread_buffers_close_their_own_connection() {
+        let budget = ConnectionBudget::new(64 * MIB);
+        let [silent, busy, quiet] = [1; 3].map(|host| open(&budget, host));
+        let _calls = busy.admit(16 * MIB).expect("the budget is empty");
+        let _unread = silent.buffer(47 * MIB);
+        assert!(!is_closed(&silent));
+        let _response = quiet.buffer(MIB);
+        assert_eq!([&silent, &busy, &quiet].map(is_closed), [true, false, false]);
+    }
+
+    #[test]
+    fn flood_of_connections_spares_other_addresses_and_established_clients() {
+        let budget = ConnectionBudget::new(8 * MIB);
+        let established = open(&budget, 1);
+        let mut flood: Vec<_> = (0..1000).map(|_| open(&budget, 1)).collect();
+        let other = open(&budget, 2);
+        flood.extend((0..1000).map(|_| open(&budget, 1)));
+        assert!(budget.used() <= 8 * MIB);
+        assert!(!is_closed(&established) && !is_closed(&other) && !is_closed(&flood[1999]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_connections_make_room_for_new_ones() {
+        let budget = ConnectionBudget::new(8 * MIB);
+        let leaked: Vec<_> = (0..300).map(|_| open(&budget, 1)).collect();
+        let _stream = leaked[299].admit(1).expect("the connection holds little");
+        tokio::time::advance(IDLE_AFTER).await;
+        drop(leaked[298].admit(1));
+        let new: Vec<_> = (0..200).map(|_| open(&budget, 1)).collect();
+        assert!(!new.iter().chain(&leaked[298..]).any(is_closed));
+        leaked[297].closed().await;
+    }
+}
