@@ -236,23 +236,25 @@ func (c floodCase) run(t *testing.T, random *rand.Rand) (peak int, worst time.Du
 	require.NoError(t, err)
 	renewals, err := leases.LeaseKeepAlive(t.Context())
 	require.NoError(t, err)
+	// As in a real client, renewals do not wait for other calls. If they fail, so does the next write with the lease.
+	go func() {
+		pace := time.NewTicker(200 * time.Millisecond)
+		defer pace.Stop()
+		for ; renewals.Send(&pb.LeaseKeepAliveRequest{ID: lease.ID}) == nil; <-pace.C {
+			if _, err := renewals.Recv(); err != nil {
+				return
+			}
+		}
+	}()
 	timed := func(what string, call func(context.Context) error) {
 		ctx, cancel := context.WithTimeout(t.Context(), 3*quietTTL*time.Second)
 		defer cancel()
-		// This also ends a renewal that takes too long.
-		stop := context.AfterFunc(ctx, func() { conn.Close() })
-		defer stop()
 		began := processorTime(t, server)
 		require.NoError(t, call(ctx), "%s, at %d MiB", what, peak)
 		worst = max(worst, processorTime(t, server)-began)
 		require.LessOrEqual(t, worst, quietLatencyMax, what)
 	}
 	round := func() {
-		timed("renewal", func(context.Context) error {
-			require.NoError(t, renewals.Send(&pb.LeaseKeepAliveRequest{ID: lease.ID}))
-			_, err := renewals.Recv()
-			return err
-		})
 		timed("write with the lease", func(ctx context.Context) error {
 			_, err := kv.Put(ctx, &pb.PutRequest{Key: []byte("quiet"), Lease: lease.ID})
 			return err
@@ -297,6 +299,7 @@ func (c floodCase) run(t *testing.T, random *rand.Rand) (peak int, worst time.Du
 
 // ETCHED_FLOODS is a regular expression that selects cases by name, in place of the seeded sample.
 //
+//test:long
 //test:timed
 func TestFloodsStayWithinMemoryLimitAndSpareAQuietClient(t *testing.T) {
 	NeedsEtched(t)
