@@ -113,9 +113,9 @@ impl Filter {
         is_short.then(|| std::mem::take(&mut self.partial))
     }
 
-    /// The memory of the incomplete frames.
+    /// The memory of the incomplete frames. They are copied as they grow, and the allocator releases the copies late.
     pub(super) const fn buffered_bytes(&self) -> usize {
-        self.partial.capacity()
+        2 * self.partial.capacity()
     }
 
     /// Puts the partial frame back, because no more bytes have arrived.
