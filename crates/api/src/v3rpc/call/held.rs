@@ -35,8 +35,8 @@ pub(crate) const fn by_call(method: Method) -> usize {
 pub(super) fn by_message(config: &Config, method: Method, body: &[u8]) -> Result<usize, Status> {
     let objects = match method {
         Method::Txn => decoded_txn(config, body)?,
-        // The name becomes part of several keys, ranges and watchers.
-        Method::Lock | Method::Campaign | Method::Observe => 12 * body.len(),
+        // The name becomes part of many keys, ranges, watchers and records.
+        Method::Lock | Method::Campaign | Method::Observe => 24 * body.len(),
         Method::MemberAdd | Method::MemberUpdate if body.len() > PEER_URLS_BYTES_MAX => {
             return Err(Error::RequestTooLarge.into());
         }
