@@ -191,7 +191,7 @@ func (c floodCase) flood(t *testing.T, random *rand.Rand) *flood.Flood {
 
 // startFlooded starts a server with the data that floods ask for.
 func startFlooded(t *testing.T) *Server {
-	server := StartBy(t, Etched, InMockCgroup(t, floodLimitMiB<<20))
+	server := StartBy(t, Etched, InMemoryCgroup(t, floodLimitMiB<<20))
 	conn, ctx := server.Dial(t), t.Context()
 	must := func(_ any, err error) { require.NoError(t, err) }
 	for key, size := range map[string]int{"small": 4000, "small/1": 4000, "large/1": largeFloodBytes} {
@@ -299,7 +299,6 @@ func (c floodCase) run(t *testing.T, random *rand.Rand) (peak int, worst time.Du
 
 // ETCHED_FLOODS is a regular expression that selects cases by name, in place of the seeded sample.
 //
-//test:long
 //test:timed
 func TestFloodsStayWithinMemoryLimitAndSpareAQuietClient(t *testing.T) {
 	NeedsEtched(t)

@@ -28,6 +28,30 @@ func InMockCgroup(t testing.TB, bytes int) Way {
 	}}
 }
 
+// InMemoryCgroup lets the kernel enforce this memory limit, in a new cgroup below that of the test. Where the test may not
+// create one, the server gets InMockCgroup, and the caller must check its peak itself.
+func InMemoryCgroup(t testing.TB, bytes int) Way {
+	t.Helper()
+	own, err := os.ReadFile("/proc/self/cgroup")
+	require.NoError(t, err)
+	// In version 2, a cgroup that has processes cannot give its children a memory limit.
+	_, path, isVersion1 := strings.Cut(string(own), ":memory:")
+	if !isVersion1 {
+		return InMockCgroup(t, bytes)
+	}
+	path, _, _ = strings.Cut(path, "\n")
+	dir, err := os.MkdirTemp(filepath.Join("/sys/fs/cgroup/memory", path), "etched-test-")
+	if err != nil {
+		return InMockCgroup(t, bytes)
+	}
+	t.Cleanup(func() { require.NoError(t, os.Remove(dir)) })
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "memory.limit_in_bytes"), fmt.Append(nil, bytes), 0))
+	t.Logf("the kernel enforces the limit of %d MiB", bytes>>20)
+	return Way{Through: func(program string) []string {
+		return []string{"sh", "-ec", `echo $$ > "$0"/cgroup.procs; exec "$@"`, dir, program}
+	}}
+}
+
 // SetMockCgroup applies InMockCgroup to the next starts.
 func (s *Server) SetMockCgroup(t testing.TB, bytes int) {
 	t.Helper()
