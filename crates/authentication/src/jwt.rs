@@ -20,7 +20,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use etched_apply::error::Error;
 use etched_apply::users::Users;
 use etched_auth_store::Caller;
-use etched_tls::FileThread;
+use etched_system::FileThread;
 use parking_lot::{Mutex, RwLock};
 use serde_json::{Value, json};
 

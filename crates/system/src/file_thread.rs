@@ -2,8 +2,7 @@
 //!
 //! Even `stat` blocks for as long as a file server is unreachable. A separate thread therefore updates a copy of the
 //! value while the caller waits for a limited time. An update that exceeds this time is called late. While a late
-//! update is running, the previous value remains in use, and callers do not wait. This type is also used for the keys
-//! of auth tokens and for the sizes of data volumes.
+//! update is running, the previous value remains in use, and callers do not wait.
 
 use std::sync::mpsc::{self, Receiver, SendError, Sender, TryRecvError};
 use std::thread::JoinHandle;
@@ -12,9 +11,8 @@ use std::time::Duration;
 /// An update counts as late after this many waits have timed out. Several short waits are used because, with a single
 /// long wait, a pause of the whole process would be mistaken for a slow file system.
 const WAITS_MAX: usize = 10;
-/// Duration of one wait. All waits together are far shorter than the default election timeout. Tests use a longer wait
-/// to tolerate an overloaded machine.
-const WAIT: Duration = Duration::from_millis(if cfg!(test) { 200 } else { 25 });
+/// Duration of one wait. All waits together are far shorter than the default election timeout.
+const WAIT: Duration = Duration::from_millis(25);
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -24,6 +22,8 @@ pub struct FileThread<T> {
     /// The result of the last update. When a late update finishes, it overwrites any changes that were made directly to
     /// this field in the meantime.
     pub value: T,
+    /// Duration of one wait. Tests raise it to tolerate an overloaded machine.
+    pub wait: Duration,
     name: &'static str,
     thread: Option<(Sender<Job>, JoinHandle<()>)>,
     pending_result: Option<Receiver<T>>,
@@ -32,7 +32,7 @@ pub struct FileThread<T> {
 impl<T: Clone + Send + 'static> FileThread<T> {
     /// `name` is the name of the thread, and appears in the log.
     pub fn new(name: &'static str, value: T) -> Self {
-        Self { value, name, thread: None, pending_result: None }
+        Self { value, wait: WAIT, name, thread: None, pending_result: None }
     }
 
     /// Runs `work` on a copy of the value on the background thread, and waits up to a quarter of a second for the
@@ -50,7 +50,7 @@ impl<T: Clone + Send + 'static> FileThread<T> {
             // The owner may have been dropped.
             let _ = sender.send(copy);
         }));
-        if let Some(value) = (0..WAITS_MAX).find_map(|_| result.recv_timeout(WAIT).ok()) {
+        if let Some(value) = (0..WAITS_MAX).find_map(|_| result.recv_timeout(self.wait).ok()) {
             self.value = value;
             self.pending_result = None;
         } else if self.pending_result.replace(result).is_none() {
@@ -96,6 +96,7 @@ mod tests {
     #[test]
     fn old_value_is_used_until_a_slow_update_finishes() {
         let mut number = FileThread::new("test", 1_u32);
+        number.wait = 8 * WAIT;
         let (release, released) = mpsc::channel::<u32>();
         assert_eq!(*number.update(move |number| *number += released.recv().unwrap()), 1);
         assert_eq!(*number.update(|number| *number += 100), 1);

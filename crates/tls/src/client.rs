@@ -7,6 +7,7 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
+use etched_system::FileThread;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
@@ -23,9 +24,7 @@ use crate::reloadable::{Reloadable, locked};
 use crate::revocation::{Connections, Revocation, Revoked};
 use crate::roots::Roots;
 use crate::verifier::AllowedNames;
-use crate::{
-    Error, FileThread, Identity, Report, TlsInfo, go_errors, handshake, suites, system_roots,
-};
+use crate::{Error, Identity, Report, TlsInfo, files, go_errors, handshake, suites, system_roots};
 
 /// The TLS settings for outgoing connections: the client certificate, and the rules for verifying servers.
 #[derive(Debug)]
@@ -94,7 +93,7 @@ impl Client {
         ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&versions)?;
         let loaded = LoadedConfig { credentials, system: None, config: None };
-        let current = Mutex::new(FileThread::new("tls-files", loaded));
+        let current = Mutex::new(files::thread(loaded));
         Ok(Self { system, server_name: None, allowed, provider, versions, current, connections })
     }
 

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use etched_system::FileThread;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
 use rustls::server::{NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier};
@@ -16,7 +17,7 @@ use crate::expiry::{CallerCertificates, Expiry, Presence, Report};
 use crate::reloadable::locked;
 use crate::revocation::{Connections, Revoked};
 use crate::verifier::{AllowedNames, ClientVerifier};
-use crate::{Error, FileThread, Hello, TlsInfo, files, hello, suites};
+use crate::{Error, Hello, TlsInfo, files, hello, suites};
 
 /// The certificate and TLS settings for accepting connections.
 #[derive(Debug)]
@@ -82,7 +83,7 @@ impl Server {
         let connections = credentials.connections();
         let config = build(&info, &provider, &versions, &credentials, None)?;
         let loaded = LoadedConfig { credentials, config, is_outdated: false, checked_at: None };
-        let current = Mutex::new(FileThread::new("tls-files", loaded));
+        let current = Mutex::new(files::thread(loaded));
         Ok(Self { info, provider, versions, current, callers: Mutex::default(), connections })
     }
 
