@@ -5,6 +5,7 @@
 use bytes::Bytes;
 use etched_proto::authpb::Permission;
 use etched_proto::schema::Schema;
+use etched_proto::url::without_credentials;
 use etched_proto::{as_go, etcdserverpb as pb, txn, v3electionpb, v3lockpb};
 use prost::Message;
 
@@ -323,12 +324,8 @@ impl Subject {
 
     /// Adds the peer URLs without their userinfo, which may contain a password.
     fn peer_urls(self, urls: &[String]) -> Self {
-        let without_user = |url: &String| match (url.split_once("://"), url.rsplit_once('@')) {
-            (Some((scheme, _)), Some((_, host))) => format!("{scheme}://{host}"),
-            (None, Some((_, host))) => host.to_owned(),
-            _ => url.clone(),
-        };
-        self.text("peer_urls", urls.iter().map(without_user).collect::<Vec<_>>().join(","))
+        let urls: Vec<_> = urls.iter().map(|url| without_credentials(url)).collect();
+        self.text("peer_urls", urls.join(","))
     }
 }
 

@@ -7,6 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use etched_proto::url::{Scheme, UrlParts, split_host_port};
 use etched_tls::Expiry;
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl};
 use rustls::pki_types::ServerName;
@@ -42,23 +43,17 @@ enum Address {
 impl Endpoint {
     /// Parses an endpoint. `secure` determines whether an endpoint without a scheme uses TLS.
     pub fn parse(text: &str, secure: bool) -> Self {
-        let text = text.trim();
-        let (scheme, rest) = split_scheme(text);
-        let unix = |rest: &str, secure| Self {
-            address: Address::Unix(rest.to_owned()),
-            secure,
-            authority: "localhost".to_owned(),
-        };
-        match &*scheme {
-            "unix" => unix(rest, secure),
-            "unixs" => unix(rest, true),
-            _ => {
-                // Ignores a path, as etcd's client does.
-                let authority = rest.split('/').next().unwrap_or_default().to_owned();
-                let secure = if scheme.is_empty() { secure } else { scheme == "https" };
-                Self { address: Address::Tcp(authority.clone()), secure, authority }
-            }
+        let url = split(text);
+        let scheme = Scheme::parse(url.scheme);
+        if scheme.is_some_and(Scheme::is_unix) {
+            let address = Address::Unix(url.rest.to_owned());
+            let secure = secure || scheme == Some(Scheme::Unixs);
+            return Self { address, secure, authority: "localhost".to_owned() };
         }
+        // Ignores a path, as etcd's client does.
+        let authority = url.address.to_owned();
+        let secure = if url.scheme.is_empty() { secure } else { scheme == Some(Scheme::Https) };
+        Self { address: Address::Tcp(authority.clone()), secure, authority }
     }
 
     /// Rejects input that [`parse`](Self::parse) would misinterpret, such as a mistyped scheme.
@@ -66,14 +61,13 @@ impl Endpoint {
     /// # Errors
     /// A description of the problem.
     pub fn check(text: &str) -> Result<(), &'static str> {
-        let (scheme, rest) = split_scheme(text.trim());
-        let authority = rest.split('/').next().unwrap_or_default();
-        let port = authority.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
-        match &*scheme {
-            "unix" | "unixs" => Ok(()),
-            "" | "http" | "https" if authority.contains('@') => Err("specify the user with --user"),
-            "" | "http" | "https" => port.map(drop).ok_or("it needs a port, such as 2379"),
-            _ => Err("its scheme must be http, https, unix or unixs"),
+        let url = split(text);
+        let port = split_host_port(url.address).and_then(|(_, port)| port.parse::<u16>().ok());
+        match Scheme::parse(url.scheme) {
+            Some(Scheme::Unix | Scheme::Unixs) => Ok(()),
+            None if !url.scheme.is_empty() => Err("its scheme must be http, https, unix or unixs"),
+            _ if url.rest.contains('@') => Err("specify the user with --user"),
+            _ => port.map(drop).ok_or("it needs a port, such as 2379"),
         }
     }
 
@@ -84,8 +78,7 @@ impl Endpoint {
 
     /// Returns the host name against which the server's certificate is verified.
     fn host(&self) -> &str {
-        let host = self.authority.rsplit_once(':').map_or(&*self.authority, |(host, _)| host);
-        host.trim_start_matches('[').trim_end_matches(']')
+        split_host_port(&self.authority).map_or(&self.authority, |(host, _)| host)
     }
 
     /// Connects for HTTP/2.
@@ -155,15 +148,17 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// Splits an endpoint into its lowercase scheme, which may be empty, and the remainder.
-fn split_scheme(text: &str) -> (String, &str) {
-    let split_short_form = || {
-        text.split_once(':').filter(|(scheme, rest)| {
-            matches!(*scheme, "unix" | "unixs") && rest.parse::<u16>().is_err()
-        })
-    };
-    let (scheme, rest) = text.split_once("://").or_else(split_short_form).unwrap_or(("", text));
-    (scheme.to_ascii_lowercase(), rest)
+/// Splits an endpoint. A socket may also be written as `unix:path`.
+fn split(text: &str) -> UrlParts<'_> {
+    let text = text.trim();
+    match text.split_once(':') {
+        Some((scheme @ ("unix" | "unixs"), path))
+            if !path.starts_with("//") && path.parse::<u16>().is_err() =>
+        {
+            UrlParts::with_scheme(scheme, path)
+        }
+        _ => UrlParts::split(text),
+    }
 }
 
 /// Makes the system end the connection if the server disappears without closing it.

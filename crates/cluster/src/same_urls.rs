@@ -7,7 +7,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
-use etched_proto::member_url::MemberUrl;
+use etched_proto::url::{UrlParts, split_host_port};
 
 /// How long to wait for a name to resolve, as in etcd.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -70,15 +70,18 @@ fn quoted(texts: &[String]) -> String {
     format!("[{}]", texts.join(" "))
 }
 
-/// Splits an HTTP or HTTPS URL into its parts. Returns `None` for other URLs, such as those of Unix sockets.
-fn split_url(url: &str) -> Option<MemberUrl<'_>> {
-    MemberUrl::split(url).filter(|url| url.scheme.starts_with("http"))
+/// Returns the scheme, host and port of an HTTP or HTTPS URL that has no other parts. Other URLs, such as those of Unix
+/// sockets, are compared as text.
+fn split_url(url: &str) -> Option<(&str, &str, &str)> {
+    let UrlParts { scheme, rest, address, .. } = UrlParts::split(url);
+    let (host, port) = split_host_port(address)?;
+    (scheme.starts_with("http") && rest == address).then_some((scheme, host, port))
 }
 
 /// Normalizes a URL, so that equal addresses compare equal as strings. Also replaces `localhost` with its IP address,
 /// whereas etcd resolves that name with a lookup.
 fn normalize(url: &str) -> String {
-    let Some(MemberUrl { scheme, host, port }) = split_url(url) else { return url.to_owned() };
+    let Some((scheme, host, port)) = split_url(url) else { return url.to_owned() };
     let host = host.to_ascii_lowercase();
     match host.parse::<IpAddr>().map(|address| address.to_canonical()) {
         Ok(IpAddr::V6(address)) => format!("{scheme}://[{address}]:{port}"),
@@ -90,9 +93,7 @@ fn normalize(url: &str) -> String {
 
 /// Replaces the host in a URL with its address, retrying the lookup until `deadline`.
 fn resolve(url: &str, deadline: Instant) -> Result<String, String> {
-    let Some(MemberUrl { scheme, host: name, port }) = split_url(url) else {
-        return Ok(url.to_owned());
-    };
+    let Some((scheme, name, port)) = split_url(url) else { return Ok(url.to_owned()) };
     if name == "localhost" || name.parse::<IpAddr>().is_ok() {
         return Ok(url.to_owned());
     }

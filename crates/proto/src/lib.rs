@@ -2,7 +2,8 @@
 //!
 //! This crate contains the generated types (written by `cargo codegen` from `proto/`), responses with pre-encoded
 //! records ([`raw`]), the JSON format of etcd's gateway ([`json`]), and the handling of cases in which Go's decoder
-//! differs from prost ([`as_go`], [`txn`]). It depends on no other part of the server, so it also holds [`MemberId`].
+//! differs from prost ([`as_go`], [`txn`]). It depends on no other part of the server, so it also holds [`MemberId`]
+//! and the parts of a member's [`url`].
 
 // Every other server crate either depends on this crate or is empty on Windows, so this is the only error that a
 // Windows build reports.
@@ -46,11 +47,11 @@ pub mod as_go;
 pub mod json;
 pub mod keys;
 mod member_id;
-pub mod member_url;
 pub mod raw;
 pub mod schema;
 pub mod text;
 pub mod txn;
+pub mod url;
 pub mod wire;
 
 pub use member_id::MemberId;

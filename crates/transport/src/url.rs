@@ -7,6 +7,7 @@
 use std::fmt;
 use std::net::Ipv6Addr;
 
+use etched_proto::url::{Scheme, UrlParts, split_host_port};
 use http::HeaderValue;
 use parking_lot::Mutex;
 
@@ -61,26 +62,30 @@ impl PeerUrl {
     pub(crate) fn parse(text: &str) -> Result<Self, Error> {
         let text = text.trim();
         let refuse = |reason: &str| Error::Url(format!("{reason}: {text}"));
-        let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
-        let scheme = scheme.to_ascii_lowercase();
-        let secure = matches!(scheme.as_str(), "https" | "unixs");
-        let (authority, address) = match scheme.as_str() {
-            "unix" | "unixs" => (rest, Address::Unix(rest.to_owned())),
-            "http" | "https" => {
-                let authority = authority(rest);
-                let authority = authority.ok_or_else(|| refuse("URL must not contain a path"))?;
-                let address = tcp_address(authority, if secure { 443 } else { 80 })
-                    .ok_or_else(|| refuse(r#"URL address does not have the form "host:port""#))?;
-                (authority, address)
-            }
-            _ => return Err(refuse("URL scheme must be http, https, unix, or unixs")),
+        let UrlParts { scheme: name, rest, address, path } = UrlParts::split(text);
+        let scheme = Scheme::parse(name)
+            .ok_or_else(|| refuse("URL scheme must be http, https, unix, or unixs"))?;
+        let secure = scheme.is_tls();
+        let (authority, address) = if scheme.is_unix() {
+            (rest, Address::Unix(rest.to_owned()))
+        } else if path.is_empty() {
+            let tcp = tcp_address(address, if secure { 443 } else { 80 })
+                .ok_or_else(|| refuse(r#"URL address does not have the form "host:port""#))?;
+            (address, tcp)
+        } else {
+            return Err(refuse("URL must not contain a path"));
         };
         if rest.contains(|character: char| character.is_ascii_control()) {
             return Err(refuse("invalid control character in URL"));
         }
         let authority =
             HeaderValue::from_str(authority).expect("a parsed authority has no control characters");
-        Ok(Self { text: format!("{scheme}://{rest}"), secure, address, authority })
+        Ok(Self {
+            text: format!("{}://{rest}", name.to_ascii_lowercase()),
+            secure,
+            address,
+            authority,
+        })
     }
 
     /// Parses a list of URLs, and sorts it.
@@ -138,7 +143,7 @@ impl PeerUrl {
             return false;
         }
         if !self.authority.as_bytes().starts_with(b"[") {
-            return !host.contains(['[', ']', '%']);
+            return !host.contains('%');
         }
         let has_valid_zone =
             !host.contains('%') || (self.text.contains("%25") && !host.ends_with('%'));
@@ -156,29 +161,18 @@ impl PeerUrl {
     }
 }
 
-/// Extracts `host:port` from the text after `://`. None if the URL has a path.
-fn authority(rest: &str) -> Option<&str> {
-    let before_query = rest.split(['?', '#']).next()?;
-    if before_query.contains('/') {
-        return None;
-    }
-    before_query.rsplit('@').next()
-}
-
 /// Parses `host:port`. As in Go, an empty host is the local machine, and an empty port is the scheme's default.
 fn tcp_address(authority: &str, default_port: u16) -> Option<Address> {
-    let (host, port) = authority.rsplit_once(':')?;
+    let (host, port) = split_host_port(authority)?;
     let port = match port {
         "" => default_port,
         _ if port.starts_with('+') => return None,
         _ => port.parse().ok()?,
     };
-    let host = match host.strip_prefix('[') {
+    let host = match host {
+        "" => "127.0.0.1".to_owned(),
         // In a URL, the `%` before an IPv6 zone is escaped.
-        Some(bracketed) => bracketed.strip_suffix(']')?.replacen("%25", "%", 1),
-        None if host.contains(':') => return None,
-        None if host.is_empty() => "127.0.0.1".to_owned(),
-        None => host.to_owned(),
+        _ => host.replacen("%25", "%", 1),
     };
     Some(Address::Tcp { host, port })
 }

@@ -24,6 +24,7 @@ use etched_member::state::member::MemberState;
 use etched_member::state::reads::Reads;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
+use etched_proto::url::without_credentials;
 use etched_transport::{RESPONDER, Transport};
 use http::header::{AUTHORIZATION, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
@@ -102,10 +103,8 @@ fn members(cluster: &SharedCluster, cluster_id: u64) -> Response<Body> {
     let mut members: Vec<_> = cluster.read().members.values().cloned().collect();
     // This page needs no login, and a joining member learns the client URLs from the raft log.
     for url in members.iter_mut().flat_map(|member| &mut member.client_urls) {
-        if let Some((scheme @ ("http" | "https"), rest)) = url.split_once("://")
-            && let Some((_, address)) = rest.rsplit_once('@')
-        {
-            *url = format!("{scheme}://{address}");
+        if url.starts_with("http") {
+            *url = without_credentials(url);
         }
     }
     // A joining etcd exits on an empty list. It asks the next peer if the response is not JSON.

@@ -17,7 +17,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use etched_dns::{Hosts, LookupError, RData, RecordType, ResolvConf};
-use etched_proto::member_url::MemberUrl;
+use etched_proto::url::{UrlParts, split_host_port};
 use tokio::task::JoinSet;
 
 /// Pairs of a URL scheme and the SRV service that lists the peer URLs with that scheme.
@@ -201,8 +201,8 @@ impl DnsDiscovery {
 
 /// Returns the host and port of a URL, or None for a Unix socket.
 fn host_and_port(url: &str) -> Option<(&str, u16)> {
-    let url = MemberUrl::split(url)?;
-    Some((url.host, url.port.parse().ok()?))
+    let (host, port) = split_host_port(UrlParts::split(url).address)?;
+    Some((host, port.parse().ok()?))
 }
 
 /// One SRV record.

@@ -5,6 +5,8 @@
 
 use std::net::IpAddr;
 
+use etched_proto::url::{UrlParts, split_host_port};
+
 use crate::state::config::Config;
 use crate::state::gate::Gate;
 
@@ -28,8 +30,7 @@ pub fn local_address(config: &Config) -> Option<IpAddr> {
 
 /// Returns the IP address in a URL, or `None` for a host name, a loopback address or an unspecified address.
 fn routable_ip(url: &str) -> Option<IpAddr> {
-    let url: http::Uri = url.parse().ok()?;
-    let host = url.host()?.trim_start_matches('[').trim_end_matches(']');
+    let (host, _) = split_host_port(UrlParts::split(url).address)?;
     let address: IpAddr = host.parse().ok()?;
     let canonical = address.to_canonical();
     (!canonical.is_loopback() && !canonical.is_unspecified()).then_some(address)

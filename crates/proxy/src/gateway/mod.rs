@@ -17,6 +17,7 @@ use etched_client::srv::dns::SrvRecord;
 use etched_net::descriptors::raise_descriptors;
 use etched_net::systemd::ready;
 use etched_net::tcp::{self, accept_loop, set_keepalive};
+use etched_proto::url::{UrlParts, split_host_port};
 use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::LocalSet;
@@ -104,10 +105,7 @@ async fn records(settings: &Settings) -> Result<Vec<SrvRecord>, StartError> {
 
 /// Converts an endpoint to an SRV record, dropping its URL scheme and path.
 fn parse_endpoint(endpoint: &str) -> Result<SrvRecord, StartError> {
-    let address = match endpoint.split_once("://") {
-        Some((_, rest)) => rest.split(['/', '?', '#']).next().unwrap_or_default(),
-        None => endpoint,
-    };
+    let address = UrlParts::split(endpoint).address;
     let Some((host, port)) = split_host_port(address) else {
         return Err(StartError::Stdout(format!("error parsing endpoint {address:?}")));
     };
@@ -175,18 +173,6 @@ fn resolve(host: &str) -> Option<Vec<IpAddr>> {
     let resolved = (!host.is_empty()).then(|| (host, 0).to_socket_addrs().ok())??;
     let addresses: Vec<_> = resolved.map(|address| address.ip()).collect();
     (!addresses.is_empty()).then_some(addresses)
-}
-
-/// Splits an address into host and port by Go's rules, which require brackets around an IPv6 address.
-fn split_host_port(address: &str) -> Option<(&str, &str)> {
-    let (host, port) = address.rsplit_once(':')?;
-    let host = match host.strip_prefix('[') {
-        Some(rest) => rest.strip_suffix(']')?,
-        None if host.contains(':') => return None,
-        None => host,
-    };
-    let has_stray_bracket = host.contains(['[', ']']) || port.contains(['[', ']']);
-    (!has_stray_bracket).then_some((host, port))
 }
 
 #[cfg(test)]

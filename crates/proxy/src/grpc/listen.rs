@@ -15,6 +15,7 @@ use etched_net::grpc::Body;
 use etched_net::http2::{self, PREFACE, RequestBody};
 use etched_net::tcp::{accept_loop, set_keepalive};
 use etched_net::tls_accept::{TlsAcceptor, warn_unsupported_suites};
+use etched_proto::url::UrlParts;
 use etched_tls::TlsInfo;
 use http::header::CONTENT_TYPE;
 use http::{Request, Response};
@@ -83,10 +84,10 @@ impl Listener {
         if url.is_empty() {
             return Ok(None);
         }
-        let Some((scheme, address)) = url.split_once("://") else {
+        let UrlParts { scheme, address, .. } = UrlParts::split(url);
+        if scheme.is_empty() {
             return Err(StartError::Stderr(format!("cannot parse {url:?}")));
-        };
-        let address = address.split('/').next().unwrap_or_default();
+        }
         let tcp = listen(address)?;
         let tls_acceptor = clients.tls_acceptor.clone().filter(|_| scheme == "https");
         if scheme == "https" && tls_acceptor.is_none() {

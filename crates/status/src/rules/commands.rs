@@ -6,6 +6,8 @@
 
 use std::net::IpAddr;
 
+use etched_proto::url::{UrlParts, split_host_port};
+
 use super::facts::Facts;
 use crate::cluster::Member;
 use crate::probe::Probe;
@@ -118,11 +120,11 @@ impl<'m> Machine<'m> {
 
     /// Returns `None` for a host name that ssh or a shell could misinterpret.
     fn parse(url: &'m str) -> Option<Self> {
-        let (scheme, address) = url.split_once("://")?;
+        let UrlParts { scheme, address, .. } = UrlParts::split(url);
         if scheme.starts_with("unix") {
             return Some(Self::Local);
         }
-        let host = address.rsplit_once(':')?.0.trim_matches(['[', ']']);
+        let (host, _) = split_host_port(address)?;
         let is_local = host == "localhost"
             || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified());
         let is_plain = host.starts_with(|character: char| character != '-')
