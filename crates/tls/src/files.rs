@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use etched_system::FileThread;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SigningKey};
@@ -30,6 +31,13 @@ impl PartialEq for KeyPair {
             && self.skipped_in_chain == other.skipped_in_chain
             && self.skipped_in_key == other.skipped_in_key
     }
+}
+
+/// Returns the thread that reloads the files of a client or a server.
+pub(crate) fn thread<T: Clone + Send + 'static>(loaded: T) -> FileThread<T> {
+    let mut thread = FileThread::new("tls-files", loaded);
+    thread.wait *= if cfg!(test) { 8 } else { 1 };
+    thread
 }
 
 /// Reads a file, unless it exceeds the size limit.
@@ -75,10 +83,12 @@ pub fn key_from_pem(text: &[u8]) -> Option<Vec<u8>> {
     let Pem { blocks, skipped } = Pem::parse(text);
     pem::log_skipped("a key file of --auth-token", &skipped);
     let der = blocks.into_iter().next()?.content;
-    match x509_parser::parse_x509_certificate(&der) {
-        Ok((_, certificate)) => Some(certificate.public_key().raw.to_vec()),
-        Err(_) => Some(der),
-    }
+    Some(public_key(&der).unwrap_or(der))
+}
+
+/// Returns the SubjectPublicKeyInfo of a certificate in DER.
+pub fn public_key(certificate: &[u8]) -> Option<Vec<u8>> {
+    Some(Fields::parse(certificate).ok()?.key_info.to_vec())
 }
 
 /// Loads a certificate chain and its key, and checks that they match.

@@ -26,7 +26,6 @@ mod client;
 mod credentials;
 mod error;
 mod expiry;
-mod file_thread;
 mod files;
 #[cfg(test)]
 mod fuzz_tests;
@@ -59,8 +58,7 @@ pub use client::Client;
 pub use credentials::Expected;
 pub use error::Error;
 pub use expiry::{Expiry, Presence, Report};
-pub use file_thread::FileThread;
-pub use files::{certificate_from_pem, key_from_pem, own_common_name};
+pub use files::{certificate_from_pem, key_from_pem, own_common_name, public_key};
 pub use go_errors::{PlaintextProtocol, describe_error, describe_rejection};
 pub use hello::Hello;
 pub use identity::Identity;

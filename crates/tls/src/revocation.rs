@@ -13,6 +13,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
+use data_encoding::HEXLOWER;
 use rustls::pki_types::CertificateDer;
 
 use crate::go_errors::bad_certificate;
@@ -51,8 +52,7 @@ impl Revocation {
             // A certificate that cannot be parsed might be revoked, so it is refused.
             let fields = Fields::parse(der).map_err(|_| bad_certificate(UNREADABLE.to_owned()))?;
             if list.contains(fields.serial) {
-                let serial = revoked::trim_leading_zeros(fields.serial);
-                let digits: String = serial.iter().map(|byte| format!("{byte:02x}")).collect();
+                let digits = HEXLOWER.encode(revoked::trim_leading_zeros(fields.serial));
                 let reason = format!("transport: certificate serial {digits} revoked");
                 return Err(bad_certificate(reason));
             }

@@ -1,12 +1,10 @@
 //! Detects a client CA that also issues certificates which the peer port would accept.
 
-use x509_parser::certificate::X509Certificate;
-use x509_parser::parse_x509_certificate;
-
-use crate::TlsInfo;
 use crate::roots::trusted_certificates;
+use crate::x509::certificate::Fields;
+use crate::{Expiry, TlsInfo};
 
-/// Returns the subject of a client CA that the peer port also trusts, or that a peer CA has issued.
+/// Returns the name of a client CA that the peer port also trusts, or that a peer CA has issued.
 ///
 /// Returns `None` if the peer port allows only specific names, or if a file cannot be read.
 pub fn shared_ca(client: &TlsInfo, peer: &TlsInfo) -> Option<String> {
@@ -16,21 +14,15 @@ pub fn shared_ca(client: &TlsInfo, peer: &TlsInfo) -> Option<String> {
     let read = |info: &TlsInfo| trusted_certificates(info.trusted_ca_file.as_ref()?).ok();
     let client_cas = read(client)?;
     let peer_cas = read(peer)?;
-    let peer_cas: Vec<_> = peer_cas.iter().filter_map(|der| parse(der)).collect();
-    let mut parsed = client_cas.iter().filter_map(|der| parse(der));
-    let shared = parsed.find(|ca| peer_cas.iter().any(|peer_ca| covers(peer_ca, ca)))?;
-    Some(shared.subject().to_string())
+    let peer_cas: Vec<_> = peer_cas.iter().filter_map(|der| Fields::parse(der).ok()).collect();
+    let is_shared = |ca: Fields<'_>| peer_cas.iter().any(|peer_ca| covers(peer_ca, &ca));
+    let shared = client_cas.iter().find(|der| Fields::parse(der).is_ok_and(is_shared))?;
+    Some(Expiry::from_der(shared)?.name)
 }
 
-fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
-    Some(parse_x509_certificate(der).ok()?.1)
-}
-
-fn covers(peer_ca: &X509Certificate<'_>, client_ca: &X509Certificate<'_>) -> bool {
-    let issuer = client_ca.issuer().as_raw();
+fn covers(peer_ca: &Fields<'_>, client_ca: &Fields<'_>) -> bool {
     // Two unrelated root CAs often have the same name, so a matching issuer name is considered only for an intermediate
     // CA.
-    let is_root = issuer == client_ca.subject().as_raw();
-    peer_ca.public_key().raw == client_ca.public_key().raw
-        || (!is_root && issuer == peer_ca.subject().as_raw())
+    let is_root = client_ca.issuer == client_ca.subject;
+    peer_ca.key_info == client_ca.key_info || (!is_root && client_ca.issuer == peer_ca.subject)
 }

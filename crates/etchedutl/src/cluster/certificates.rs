@@ -4,13 +4,13 @@
 
 use std::path::{Path, PathBuf};
 
+use etched_tls::{Expiry, Identity};
 use jiff::Timestamp;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PublicKeyData as _, SerialNumber,
 };
 use time::{Duration, OffsetDateTime};
-use x509_parser::parse_x509_certificate;
 
 use super::files::{self, PUBLIC_MODE, SECRET_MODE, failure};
 use crate::Failure;
@@ -72,12 +72,11 @@ impl CertInfo {
     pub(super) fn read(path: &Path) -> Result<Self, Failure> {
         let parse = |text: String| {
             let der = etched_tls::certificate_from_pem(text.as_bytes())?;
-            let (_, parsed) = parse_x509_certificate(&der).ok()?;
-            let name = parsed.subject().iter_common_name().find_map(|name| name.as_str().ok());
+            let name = Identity::from_der(&der).unwrap_or_default().common_name;
             Some(Self {
-                expiry: Timestamp::from_second(parsed.validity().not_after.timestamp()).ok()?,
-                common_name: name.map(str::to_owned),
-                public_key: parsed.public_key().raw.to_vec(),
+                expiry: Timestamp::from_second(Expiry::from_der(&der)?.time).ok()?,
+                common_name: (!name.is_empty()).then_some(name),
+                public_key: etched_tls::public_key(&der)?,
             })
         };
         parse(files::read(path)?).ok_or_else(|| failure(path, "not a certificate in PEM format"))

@@ -5,24 +5,27 @@ use rcgen::SigningKey as _;
 use rustls::SupportedProtocolVersion;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
-use x509_parser::asn1_rs::{Any, BitString, Sequence, ToDer as _};
-use x509_parser::prelude::FromDer as _;
 
 use super::*;
+use crate::x509::der::{BIT_STRING, Reader, SEQUENCE};
 
 /// Splits `der` into its first element and the remaining bytes.
 fn split(der: &[u8]) -> (&[u8], &[u8]) {
-    let (rest, _) = Any::from_der(der).unwrap();
-    der.split_at(der.len() - rest.len())
+    der.split_at(Reader(der).any().unwrap().encoded.len())
 }
 
 /// Returns the content of a DER element.
 fn content(der: &[u8]) -> &[u8] {
-    Any::from_der(der).unwrap().1.data
+    Reader(der).any().unwrap().content
 }
 
-fn sequence(content: Vec<u8>) -> Vec<u8> {
-    Sequence::new(content.into()).to_der_vec().unwrap()
+/// Encodes a DER element.
+fn element(tag: u8, content: &[u8]) -> Vec<u8> {
+    match u16::try_from(content.len()).unwrap().to_be_bytes() {
+        [0, length @ ..0x80] => [&[tag, length], content].concat(),
+        [0, length] => [&[tag, 0x81, length], content].concat(),
+        [high, low] => [&[tag, 0x82, high, low], content].concat(),
+    }
 }
 
 /// The certificate without its version and its extensions, signed by `issuer`.
@@ -35,9 +38,9 @@ fn version1(issued: &Issued, issuer: &KeyPair) -> CertificateDer<'static> {
         kept.extend_from_slice(field);
         fields = rest;
     }
-    let tbs = sequence(kept);
-    let signature = BitString::new(0, &issuer.sign(&tbs).unwrap()).to_der_vec().unwrap();
-    sequence([&tbs, split(rest).0, &signature].concat()).into()
+    let tbs = element(SEQUENCE, &kept);
+    let signature = element(BIT_STRING, &[vec![0], issuer.sign(&tbs).unwrap()].concat());
+    element(SEQUENCE, &[&tbs, split(rest).0, &signature].concat()).into()
 }
 
 /// Connects with this client certificate chain, which may contain any X.509 version.

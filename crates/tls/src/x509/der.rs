@@ -7,10 +7,10 @@ use super::rejection::{Malformed, require};
 
 pub(super) const BOOLEAN: u8 = 0x01;
 pub(super) const INTEGER: u8 = 0x02;
-const BIT_STRING: u8 = 0x03;
+pub(crate) const BIT_STRING: u8 = 0x03;
 pub(super) const OCTET_STRING: u8 = 0x04;
 pub(super) const OID: u8 = 0x06;
-pub(super) const SEQUENCE: u8 = 0x30;
+pub(crate) const SEQUENCE: u8 = 0x30;
 pub(super) const SET: u8 = 0x31;
 
 /// The whole encoding of NULL.
@@ -27,16 +27,16 @@ pub(super) const fn constructed(number: u8) -> u8 {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Element<'a> {
+pub(crate) struct Element<'a> {
     pub(super) tag: u8,
-    pub(super) content: &'a [u8],
+    pub(crate) content: &'a [u8],
     /// Tag, length and content.
-    pub(super) encoded: &'a [u8],
+    pub(crate) encoded: &'a [u8],
 }
 
 /// A cursor over the unread DER bytes.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Reader<'a>(pub(super) &'a [u8]);
+pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Reader<'a> {
     pub(super) const fn is_empty(&self) -> bool {
@@ -47,7 +47,7 @@ impl<'a> Reader<'a> {
         self.0.first() == Some(&tag)
     }
 
-    pub(super) fn any(&mut self) -> Result<Element<'a>, Malformed> {
+    pub(crate) fn any(&mut self) -> Result<Element<'a>, Malformed> {
         const MULTI_BYTE_TAG: u8 = 0x1f;
         let (&[tag, first], mut rest) = self.0.split_first_chunk().ok_or(Malformed)?;
         require(tag & MULTI_BYTE_TAG != MULTI_BYTE_TAG)?;

@@ -10,7 +10,7 @@
 pub(crate) mod certificate;
 pub(crate) mod constraints;
 pub(crate) mod crl;
-mod der;
+pub(crate) mod der;
 pub(crate) mod extensions;
 pub(crate) mod key;
 pub(crate) mod name;
