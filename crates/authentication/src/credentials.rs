@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
+use data_encoding::HEXLOWER;
 use http::header::HeaderValue;
 
 /// Number of bytes of a token's hash to show in the server log.
@@ -96,6 +97,5 @@ impl Credentials {
 
 /// Returns a short hash that identifies a token in the server log, but cannot be used to log in.
 pub(super) fn fingerprint(token: &[u8]) -> String {
-    let hash = digest(&SHA256, token);
-    hash.as_ref()[..FINGERPRINT_BYTES].iter().map(|byte| format!("{byte:02x}")).collect()
+    HEXLOWER.encode(&digest(&SHA256, token).as_ref()[..FINGERPRINT_BYTES])
 }

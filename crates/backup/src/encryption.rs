@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use age::{DecryptError, Decryptor, EncryptError, Encryptor, pq, x25519};
 use age_core::format::{FileKey, Stanza};
+use data_encoding::HEXLOWER;
 
 use crate::error::Error;
 
@@ -181,7 +182,7 @@ struct Note<'n> {
 
 impl age::Recipient for Note<'_> {
     fn wrap_file_key(&self, _: &FileKey) -> Result<(Vec<Stanza>, HashSet<String>), EncryptError> {
-        let digits = self.bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let digits = HEXLOWER.encode(self.bytes);
         let stanza =
             Stanza { tag: NOTE_STANZA_TAG.to_owned(), args: vec![digits], body: Vec::new() };
         Ok((
@@ -197,5 +198,5 @@ pub(crate) fn read_note(encrypted: &[u8]) -> Option<Vec<u8>> {
         encrypted.split(|byte| *byte == b'\n').take_while(|line| !line.starts_with(b"---"));
     let start = format!("-> {NOTE_STANZA_TAG} ");
     let digits = header.find_map(|line| line.strip_prefix(start.as_bytes()))?;
-    digits.chunks(2).map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok()).collect()
+    HEXLOWER.decode(digits).ok()
 }

@@ -257,7 +257,8 @@ async fn events(
 mod tests {
     use std::path::Path;
 
-    use sha2::{Digest as _, Sha256};
+    use aws_lc_rs::digest::{Context, SHA256};
+    use data_encoding::HEXLOWER;
 
     /// The HTML must list every script, or the browser would discover and load them sequentially.
     #[test]
@@ -276,9 +277,9 @@ mod tests {
         let mut sources: Vec<_> =
             files.filter(|path| path.extension().is_some_and(|end| end == "ts")).collect();
         sources.sort();
-        let mut hash = Sha256::new();
-        sources.iter().for_each(|path| hash.update(std::fs::read(path).unwrap()));
-        let hash: String = hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
+        let mut hash = Context::new(&SHA256);
+        sources.iter().for_each(|path| hash.update(&std::fs::read(path).unwrap()));
+        let hash = HEXLOWER.encode(hash.finish().as_ref());
         let compiled = std::fs::read_to_string(page.join("built/sources")).unwrap();
         assert_eq!(compiled.trim(), hash, "run `node compat-tests/console/build.mjs`");
     }

@@ -2,6 +2,7 @@
 
 use http::Response;
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tonic::Status;
 
 use crate::grpc::Body;
@@ -52,17 +53,9 @@ fn trailers_with(code: HeaderValue, message: HeaderValue) -> HeaderMap {
 }
 
 /// Writes the percent sign and everything that is not printable ASCII as `%XX`.
-pub(super) fn percent_encode(message: &str) -> String {
-    use std::fmt::Write as _;
-    let mut out = String::with_capacity(message.len());
-    for byte in message.bytes() {
-        if matches!(byte, b' '..=b'~') && byte != b'%' {
-            out.push(char::from(byte));
-        } else {
-            let _ = write!(out, "%{byte:02X}");
-        }
-    }
-    out
+fn percent_encode(message: &str) -> String {
+    const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+    utf8_percent_encode(message, ESCAPED).to_string()
 }
 
 #[cfg(test)]

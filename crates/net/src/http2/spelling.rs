@@ -3,35 +3,23 @@
 //! The server never serves such a method or path, but its error response must quote it as the client sent it.
 
 use std::borrow::Cow;
-use std::fmt::Write as _;
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
 /// Marks the start of an escaped method, and each escaped byte within it. No other method begins with this byte.
 pub(super) const ESCAPE: u8 = b'%';
 /// Only escaped paths begin with this.
 const PATH_ESCAPE: char = '?';
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
 /// Escapes a method so that h2 accepts it.
 pub(super) fn escape_method(method: &[u8]) -> String {
-    let mut out = String::from(char::from(ESCAPE));
-    escape(method, &mut out);
-    out
+    format!("{}{}", char::from(ESCAPE), percent_encode(method, ESCAPED))
 }
 
 /// Escapes a path so that h2 accepts it.
 pub(super) fn escape_path(path: &[u8]) -> String {
-    let mut out = String::from(PATH_ESCAPE);
-    escape(path, &mut out);
-    out
-}
-
-fn escape(text: &[u8], out: &mut String) {
-    for byte in text {
-        if byte.is_ascii_alphanumeric() || b"-._".contains(byte) {
-            out.push(char::from(*byte));
-        } else {
-            let _ = write!(out, "%{byte:02x}");
-        }
-    }
+    format!("{PATH_ESCAPE}{}", percent_encode(path, ESCAPED))
 }
 
 /// Returns the method as the client sent it, undoing any escaping.
@@ -45,16 +33,10 @@ pub fn unescape_path(path: &str) -> Cow<'_, str> {
 }
 
 fn unescape(text: &str, mark: char) -> Cow<'_, str> {
-    let Some(mut rest) = text.strip_prefix(mark) else { return Cow::Borrowed(text) };
-    let mut out = Vec::with_capacity(rest.len());
-    while let Some((literal, escaped)) = rest.split_once('%') {
-        out.extend_from_slice(literal.as_bytes());
-        let (digits, tail) = escaped.split_at_checked(2).unwrap_or((escaped, ""));
-        out.extend(u8::from_str_radix(digits, 16));
-        rest = tail;
+    match text.strip_prefix(mark) {
+        Some(escaped) => percent_decode_str(escaped).decode_utf8_lossy(),
+        None => Cow::Borrowed(text),
     }
-    out.extend_from_slice(rest.as_bytes());
-    Cow::Owned(String::from_utf8_lossy(&out).into_owned())
 }
 
 #[cfg(test)]
