@@ -3,6 +3,7 @@
 use etched_bolt::snapshot::Status;
 use etched_cli::cobra::ParsedArguments;
 use etched_server::KvHash;
+use etched_system::size_text;
 
 use crate::usage::WRITE_OUT;
 use crate::{Failure, sanitize};
@@ -99,26 +100,9 @@ fn cells(status: &Status) -> [String; 5] {
         format!("{hash:x}"),
         revision.to_string(),
         total_key.to_string(),
-        format_size(*total_size),
+        size_text(*total_size),
         sanitize::line(version),
     ]
-}
-
-/// Formats a size in powers of 1000, with one decimal place for values below 10.
-fn format_size(bytes: u64) -> String {
-    const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
-    let mut unit = 0;
-    let mut step = 1_u64;
-    while bytes / step >= 1000 {
-        unit += 1;
-        step *= 1000;
-    }
-    let value = (bytes as f64 / step as f64 * 10.0 + 0.5).floor() / 10.0;
-    match unit {
-        0 => format!("{bytes} B"),
-        _ if value < 10.0 => format!("{value:.1} {}", UNITS[unit]),
-        _ => format!("{value:.0} {}", UNITS[unit]),
-    }
 }
 
 /// Renders a one-row table with centred headers and right-aligned values.
@@ -145,20 +129,6 @@ fn table(heads: &[&str], cells: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn format_size_uses_si_units() {
-        for (bytes, text) in [
-            (0, "0 B"),
-            (999, "999 B"),
-            (1000, "1.0 kB"),
-            (36_864, "37 kB"),
-            (7_544_832, "7.5 MB"),
-            (5_000_000_000, "5.0 GB"),
-        ] {
-            assert_eq!(format_size(bytes), text);
-        }
-    }
 
     #[test]
     fn output_formats_match_etcdutl() {

@@ -75,7 +75,7 @@ fn write_scalar(field: &Field, value: FieldValue<'_>, text: &mut String) {
         (_, FieldValue::Bytes(bytes)) => {
             let shown = &bytes[..bytes.len().min(SHOWN_MAX)];
             let ellipsis = if shown.len() < bytes.len() { "..." } else { "" };
-            write!(text, "{name}:\"{}\"{ellipsis}", escape(shown))
+            write!(text, "{name}:{}{ellipsis}", quote_bytes(shown))
         }
         (Kind::Bool, FieldValue::Number(number)) => write!(text, "{name}:{}", number != 0),
         (Kind::Enum(id), FieldValue::Number(number)) => {
@@ -91,9 +91,14 @@ fn write_scalar(field: &Field, value: FieldValue<'_>, text: &mut String) {
     };
 }
 
+/// `text` in double quotes, as Go's `%q` writes it.
+pub fn quote(text: &str) -> String {
+    quote_bytes(text.as_bytes())
+}
+
 /// Escapes quotes, backslashes, control characters and invalid UTF-8.
-fn escape(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len());
+fn quote_bytes(bytes: &[u8]) -> String {
+    let mut text = String::from('"');
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
             match character {
@@ -111,7 +116,7 @@ fn escape(bytes: &[u8]) -> String {
             let _ = write!(text, "\\x{byte:02x}");
         }
     }
-    text
+    text + "\""
 }
 
 #[cfg(test)]

@@ -87,9 +87,31 @@ fn is_privileged(options: &str, status: &str, uid_map: &str) -> bool {
         || capabilities.is_some_and(|bits| bits & CAP_SYS_RESOURCE != 0)
 }
 
+/// Formats a size as etcd does: in decimal units, with a fraction only below ten.
+pub fn size_text(bytes: u64) -> String {
+    let power = bytes.max(1).ilog(1000);
+    let unit = ["B", "kB", "MB", "GB", "TB", "PB", "EB"][power as usize];
+    let value = (bytes as f64 / 1000_u64.pow(power) as f64 * 10.0).round() / 10.0;
+    format!("{value:.*} {unit}", usize::from(power > 0 && value < 10.0))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn format_size_uses_si_units() {
+        for (bytes, text) in [
+            (0, "0 B"),
+            (999, "999 B"),
+            (1000, "1.0 kB"),
+            (36_864, "37 kB"),
+            (7_544_832, "7.5 MB"),
+            (5_000_000_000, "5.0 GB"),
+        ] {
+            assert_eq!(size_text(bytes), text);
+        }
+    }
 
     #[test]
     fn only_privileged_users_may_use_reserved_blocks() {

@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use etched_apply::fatal::Fatal;
+use etched_system::size_text;
 
 use super::Apply;
 use crate::raft::interface::event::{Event, Waiter};
 use crate::state::clock;
-use crate::store::database::size_text;
 
 /// How long a sweep pauses while a reader is active below the compact revision, or while the flusher is behind.
 const BLOCKED_SWEEP_PAUSE: Duration = Duration::from_millis(50);

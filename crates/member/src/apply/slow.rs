@@ -11,9 +11,8 @@ use etched_proto::etcdserverpb::ResponseHeader;
 use etched_proto::raw::Wire as _;
 use etched_proto::schema::Schema;
 use etched_proto::text;
+use etched_system::size_text;
 use prost::Message as _;
-
-use crate::store::database::size_text;
 
 /// Logs that an entry did not fit into this member's quota.
 #[cold]

@@ -13,8 +13,7 @@ use std::sync::{Arc, Weak};
 
 use etched_mvcc::Reader;
 use etched_storage::Storage;
-use etched_system::PinnedPaths;
-use etched_tls::FileThread;
+use etched_system::{FileThread, PinnedPaths};
 use etched_wal::NeededSegments;
 use parking_lot::Mutex;
 
@@ -49,14 +48,6 @@ pub struct StoreSizes {
     /// All bytes, including free pages. This is at least `in_use_bytes`.
     pub total_bytes: u64,
     pub in_use_bytes: u64,
-}
-
-/// Formats a size as etcd's log does: in decimal units, with a fraction only below ten.
-pub(crate) fn size_text(bytes: u64) -> String {
-    let power = bytes.max(1).ilog(1000);
-    let unit = ["B", "kB", "MB", "GB", "TB", "PB", "EB"][power as usize];
-    let value = (bytes as f64 / 1000_u64.pow(power) as f64 * 10.0).round() / 10.0;
-    format!("{value:.*} {unit}", usize::from(power > 0 && value < 10.0))
 }
 
 pub struct Store {

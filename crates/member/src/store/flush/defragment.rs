@@ -18,6 +18,7 @@ use etched_datadir::kept;
 use etched_failpoints::{Failpoint, hit};
 use etched_proto::etcdserverpb::AlarmType;
 use etched_storage::RetiredFile;
+use etched_system::size_text;
 use etched_wal::disk::{DiskFile as _, PinnedDisk, RealFile};
 use tokio::sync::oneshot;
 
@@ -28,7 +29,6 @@ use crate::state::clock;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 use crate::store::database::Store;
-use crate::store::database::size_text;
 
 /// Bytes of records that are copied in one step. A step takes some milliseconds.
 const STEP_BYTES: usize = 1 << 20;
