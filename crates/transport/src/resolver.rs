@@ -1,12 +1,12 @@
 //! Resolves the host names in peer URLs.
 //!
 //! ```text
-//! dial ──> lookup of this name in flight? no: start one on a new thread
+//! dial ──> lookup of this name in flight? no: start one in the pool
 //!            └──> its result, or after FALLBACK_TIMEOUT the last known addresses
 //! ```
 //! A lookup can take arbitrarily long, and can outlive the connection attempt. The runtime has few blocking threads,
-//! and those threads also serve large reads. Each lookup therefore runs on a dedicated thread, with at most one lookup
-//! in flight per name.
+//! and those threads also serve large reads. Lookups therefore have their own pool, with a thread for each name and at
+//! most one lookup in flight per name.
 
 use std::collections::HashMap;
 use std::io;
@@ -14,6 +14,8 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::sync::Arc;
 use std::time::Duration;
 
+use etched_proto::url::split_host_port;
+use etched_system::pool::{Pool, Task};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -34,6 +36,7 @@ type LookupFn = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 pub(crate) struct Resolver {
     cache: Mutex<HashMap<String, CacheEntry>>,
     look_up: Box<LookupFn>,
+    threads: Arc<Pool>,
 }
 
 #[derive(Default)]
@@ -48,6 +51,27 @@ struct CacheEntry {
 struct PendingLookup {
     started_at: Instant,
     response: watch::Receiver<Option<LookupResult>>,
+    /// The pool skips a task that nothing refers to.
+    _task: Arc<dyn Send + Sync>,
+}
+
+impl PendingLookup {
+    /// Waits for the lookup, and adds `port` to its addresses. Returns `None` if the lookup has panicked.
+    async fn result(mut self, port: u16) -> Option<LookupResult> {
+        let found = self.response.wait_for(Option::is_some).await.ok()?.clone()?;
+        Some(found.map(|addresses| with_port(addresses, port)))
+    }
+}
+
+fn with_port(mut addresses: Vec<SocketAddr>, port: u16) -> Vec<SocketAddr> {
+    addresses.iter_mut().for_each(|address| address.set_port(port));
+    addresses
+}
+
+impl Drop for Resolver {
+    fn drop(&mut self) {
+        self.threads.stop(Duration::ZERO);
+    }
 }
 
 impl Default for Resolver {
@@ -61,7 +85,8 @@ impl Resolver {
     pub(crate) fn new(
         look_up: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static,
     ) -> Self {
-        Self { cache: Mutex::default(), look_up: Box::new(look_up) }
+        let threads = Pool::new("peer-names", NAMES_MAX);
+        Self { cache: Mutex::default(), look_up: Box::new(look_up), threads }
     }
 
     /// Returns the addresses of `host`, which is a name or an IP address.
@@ -76,23 +101,21 @@ impl Resolver {
         if let Ok(address) = host.parse() {
             return Ok(vec![SocketAddr::new(address, port)]);
         }
-        let (cached, PendingLookup { started_at, mut response }) = self.start_lookup(host)?;
-        let lookup_result = async {
-            // The sender is dropped without a result only if the thread panicked or could not be spawned.
-            response.wait_for(Option::is_some).await.ok().and_then(|response| response.clone())
+        let (cached, lookup) = self.start_lookup(host);
+        let response = match lookup {
+            Err(error) => Some(Err(Arc::new(error))),
+            Ok(lookup) if cached.is_empty() => lookup.result(port).await,
+            Ok(lookup) => {
+                let deadline = lookup.started_at + FALLBACK_TIMEOUT;
+                timeout_at(deadline, lookup.result(port)).await.ok().flatten()
+            }
         };
-        let response = match cached.is_empty() {
-            true => lookup_result.await,
-            false => timeout_at(started_at + FALLBACK_TIMEOUT, lookup_result).await.ok().flatten(),
-        };
-        let mut found = match response {
-            Some(Ok(found)) => found,
-            _ if !cached.is_empty() => cached,
-            Some(Err(error)) => return Err(io::Error::other(error)),
-            None => return Err(io::Error::other("the host name lookup failed")),
-        };
-        found.iter_mut().for_each(|address| address.set_port(port));
-        Ok(found)
+        match response {
+            Some(Ok(found)) => Ok(found),
+            _ if !cached.is_empty() => Ok(with_port(cached, port)),
+            Some(Err(error)) => Err(io::Error::other(error)),
+            None => Err(io::Error::other("the host name lookup failed")),
+        }
     }
 
     /// Resolves `host:port` without using cached results. If no thread can be spawned, the lookup blocks the caller.
@@ -101,17 +124,12 @@ impl Resolver {
         address: &str,
     ) -> io::Result<Vec<SocketAddr>> {
         if address.parse::<SocketAddr>().is_err()
-            && let Some((host, port)) = address.rsplit_once(':')
+            && let Some((host, port)) = split_host_port(address)
             && let Ok(port) = port.parse::<u16>()
-            && let Ok((_, PendingLookup { mut response, .. })) = self.start_lookup(host)
+            && let (_, Ok(lookup)) = self.start_lookup(host)
+            && let Some(found) = lookup.result(port).await
         {
-            let response =
-                response.wait_for(Option::is_some).await.ok().and_then(|response| response.clone());
-            if let Some(found) = response {
-                let mut found = found.map_err(|error| io::Error::new(error.kind(), error))?;
-                found.iter_mut().for_each(|address| address.set_port(port));
-                return Ok(found);
-            }
+            return found.map_err(|error| io::Error::new(error.kind(), error));
         }
         Ok(address.to_socket_addrs()?.collect())
     }
@@ -122,43 +140,38 @@ impl Resolver {
         if host.parse::<IpAddr>().is_ok() {
             return true;
         }
-        let Ok((_, PendingLookup { mut response, .. })) = self.start_lookup(host) else {
-            return false;
-        };
-        let response =
-            response.wait_for(Option::is_some).await.ok().and_then(|response| response.clone());
+        let (_, Ok(lookup)) = self.start_lookup(host) else { return false };
+        let response = lookup.result(0).await;
         matches!(response, Some(Ok(found)) if found.iter().any(|found| found.ip() == address))
     }
 
     /// Starts a lookup for `host`, or joins the one in flight. Also returns the cached addresses.
-    fn start_lookup(self: &Arc<Self>, host: &str) -> io::Result<(Vec<SocketAddr>, PendingLookup)> {
+    fn start_lookup(self: &Arc<Self>, host: &str) -> (Vec<SocketAddr>, io::Result<PendingLookup>) {
         let mut cache = self.cache.lock();
         if cache.len() >= NAMES_MAX && !cache.contains_key(host) {
             cache.retain(|_, name| name.in_flight.is_some());
             if cache.len() >= NAMES_MAX {
-                return Err(io::Error::other("too many names are being looked up"));
+                return (Vec::new(), Err(io::Error::other("too many names are being looked up")));
             }
         }
         let name = cache.entry(host.to_owned()).or_default();
         if let Some(pending) = &name.in_flight {
-            return Ok((name.addresses.clone(), pending.clone()));
+            return (name.addresses.clone(), Ok(pending.clone()));
         }
         let (sender, response) = watch::channel(None);
         let resolver = Arc::clone(self);
         let host = host.to_owned();
-        let run_lookup = move || {
+        let task = Task::new(move || {
             let found = (resolver.look_up)(&host);
             resolver.finish_lookup(&host, &found);
             // There may be no receiver any more: a dial that timed out has dropped it.
             let _ = sender.send(Some(found.map_err(Arc::new)));
-        };
-        let pending = PendingLookup { started_at: Instant::now(), response };
-        match std::thread::Builder::new().name("peer-names".to_owned()).spawn(run_lookup) {
-            Ok(_) => name.in_flight = Some(pending.clone()),
-            Err(error) if name.addresses.is_empty() => return Err(error),
-            Err(_) => {}
-        }
-        Ok((name.addresses.clone(), pending))
+        });
+        let lookup = self.threads.submit(&task).map(|()| {
+            let pending = PendingLookup { started_at: Instant::now(), response, _task: task };
+            name.in_flight.insert(pending).clone()
+        });
+        (name.addresses.clone(), lookup)
     }
 
     /// Marks the lookup as finished, and caches its addresses as a fallback for later lookups.
