@@ -21,7 +21,6 @@
 mod client_tls;
 mod codec;
 mod connect;
-mod download;
 mod error;
 #[cfg(test)]
 mod fuzz_tests;
@@ -56,7 +55,6 @@ mod wire;
 pub use client_tls::ClientTls;
 pub use codec::{DecodeError, ENTRIES_MAX, MESSAGE_BYTES_MAX};
 pub use connect::Dialer;
-pub use download::Download;
 pub use error::Error;
 pub use handler::{Body, POSTED_BYTES_MAX, RaftStream};
 pub use identity::{RESPONDER, Recipient};
@@ -65,7 +63,7 @@ pub use local::Config;
 pub use packet_loss::shorten_retransmission_timeouts;
 pub use pipeline::PIPELINE_QUEUE_MAX;
 pub use raft::{MessageRefused, Raft, SnapshotRefused};
-pub use request::RESPONSE_BYTES_MAX;
+pub use request::{Download, RESPONSE_BYTES_MAX};
 pub use snapshot::{SNAPSHOT_MESSAGE_BYTES_MAX, SnapshotBody, SnapshotSource};
 pub use stream_writer::{APPENDS_BYTES_MAX, MESSAGES_BYTES_MAX, STREAM_QUEUE_MAX};
 pub use tcp::connect_tcp;

@@ -86,6 +86,26 @@ impl Channel<'_> {
     }
 }
 
+/// A response body that is read in chunks, because it may be as large as the database. Dropping it closes the
+/// connection.
+#[derive(Debug)]
+pub struct Download(Incoming);
+
+impl Download {
+    /// Returns the next chunk, or None at the end of the body.
+    ///
+    /// # Errors
+    /// The connection failed, or was idle for too long.
+    pub async fn chunk(&mut self) -> Result<Option<Bytes>, Error> {
+        while let Some(frame) = self.0.frame().await {
+            if let Ok(bytes) = frame?.into_data() {
+                return Ok(Some(bytes));
+            }
+        }
+        Ok(None)
+    }
+}
+
 impl Dialer {
     /// Sends a request on a dedicated connection. The request's URI is a path; this function adds the Host header.
     ///
@@ -103,6 +123,20 @@ impl Dialer {
         // Make the idle timeout longer than `timeout`, so that `timeout` expires first.
         let mut channel = with_deadline(deadline, self.open(&target, timeout + IO_TIMEOUT)).await?;
         collect_body(with_deadline(deadline, channel.send(request)).await?, deadline).await
+    }
+
+    /// Sends a request on a dedicated connection, which fails after `idle` without traffic.
+    ///
+    /// # Errors
+    /// The request failed before the response headers arrived.
+    pub async fn download(
+        &self,
+        url: &str,
+        mut request: Request<Bytes>,
+        idle: Duration,
+    ) -> Result<Response<Download>, Error> {
+        let target = Target::new(url, &mut request)?;
+        Ok(self.open(&target, idle).await?.send(request).await?.map(Download))
     }
 
     /// Like [`Self::request`], but uses a pooled connection and returns it to the pool afterwards. If the pooled
