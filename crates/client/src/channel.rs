@@ -134,7 +134,7 @@ impl Channel {
                 return Err(match status.into() {
                     Error::Refused(reason) => Error::Login(reason),
                     // etcd returns no specific status code for a user who was created without a password.
-                    Error::Unavailable(Outage::Other(reason))
+                    Error::Unavailable(Outage::Response(reason))
                         if reason.contains("authentication failed") =>
                     {
                         Error::Login(reason)

@@ -211,11 +211,7 @@ impl Client {
     ) -> Option<(String, &'static str)> {
         // These errors are not caused by TLS. A TLS misconfiguration closes the connection, whereas a member without a
         // quorum either returns an error or does not respond.
-        let reason = error.to_string();
-        if matches!(error, Error::Unavailable(Outage::NoResponse))
-            || reason.starts_with("etcdserver:")
-            || reason.contains("deadline")
-        {
+        if matches!(error, Error::Unavailable(Outage::NoResponse | Outage::Response(_))) {
             return None;
         }
         let attempt = async {

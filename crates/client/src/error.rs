@@ -45,13 +45,16 @@ pub enum Outage {
     /// The client's own timeout has expired.
     #[error("{}", NoResponse)]
     NoResponse,
-    /// Any other failure, as the server or the connection reported it.
+    /// The server responded with this error, for example because it has no leader.
+    #[error("{0}")]
+    Response(String),
+    /// Any other failure, such as a lost connection.
     #[error("{0}")]
     Other(String),
 }
 
 impl Error {
-    /// Creates an [`Error::Unavailable`] for a failure other than the client's own timeout.
+    /// Creates an [`Error::Unavailable`] with [`Outage::Other`].
     pub fn unavailable(reason: impl ToString) -> Self {
         Self::Unavailable(Outage::Other(reason.to_string()))
     }
@@ -83,13 +86,15 @@ impl From<Status> for Error {
             _ if INVALID_TOKEN.iter().any(|text| message.ends_with(text)) => {
                 Self::Unauthenticated(message)
             }
-            _ if message.ends_with(LEARNER) => Self::unavailable(message),
+            _ if message.ends_with(LEARNER) => Self::Unavailable(Outage::Response(message)),
             Code::InvalidArgument
             | Code::NotFound
             | Code::FailedPrecondition
             | Code::OutOfRange
             | Code::Unimplemented => Self::Refused(message),
-            _ => Self::unavailable(message),
+            // Only a status that tonic made from a local error has a source.
+            _ if status.source().is_some() => Self::unavailable(message),
+            _ => Self::Unavailable(Outage::Response(message)),
         }
     }
 }
@@ -134,6 +139,14 @@ mod tests {
         let error = Error::from(timeout);
         assert_eq!(error, Error::Unavailable(Outage::NoResponse));
         assert_eq!(error.to_string(), "no answer");
+    }
+
+    #[test]
+    fn response_of_a_server_is_told_from_a_lost_connection() {
+        let response = Error::from(Status::unavailable("no leader"));
+        assert_eq!(response, Error::Unavailable(Outage::Response("no leader".to_owned())));
+        let lost = Status::from_error(std::io::Error::other("reset").into());
+        assert_eq!(Error::from(lost), Error::unavailable("reset"));
     }
 
     #[test]
