@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 
 use super::group::{EventSource, User, Watcher};
 use super::hub::Hub;
-use super::own_stream::{OwnStream, next_response};
+use super::own_stream::{OwnStream, PendingCreate, next_response};
 use super::progress::PendingProgress;
 use super::refresh::open_stream;
 use super::response::{NO_WATCHER, Response, encode_watch_id};
@@ -105,7 +105,7 @@ impl Client {
         loop {
             let is_full = self.outlet.is_full();
             let requested =
-                self.own_stream.as_ref().map_or(0, |own_stream| own_stream.requested.len());
+                self.own_stream.as_ref().map_or(0, |own_stream| own_stream.pending_creates.len());
             let step = tokio::select! {
                 has_capacity = self.outlet.wait_for_capacity(), if is_full => {
                     if !has_capacity { return Status::cancelled("context canceled") }
@@ -325,28 +325,31 @@ impl Client {
         Ok(())
     }
 
-    /// Returns the watcher that has the client-side id `id` and the id `number` on the dedicated stream. Returns `None`
+    /// Returns the watcher that has the client-side id `id` and `upstream_id` on the dedicated stream. Returns `None`
     /// if the client has cancelled that watcher, even if a new watcher now has the same `id`.
-    fn watcher_at(&self, number: i64, id: i64) -> Option<Rc<Watcher>> {
+    fn watcher_at(&self, upstream_id: i64, id: i64) -> Option<Rc<Watcher>> {
         let watcher = self.watchers.get(&id)?;
-        (watcher.source.get() == EventSource::Own(number)).then(|| Rc::clone(watcher))
+        (watcher.source.get() == EventSource::Own(upstream_id)).then(|| Rc::clone(watcher))
     }
 
     fn on_created(&mut self, response: &Response) -> Result<(), Status> {
         let Some(own_stream) = &mut self.own_stream else { return Ok(()) };
-        let Some((number, id, is_awaited)) = own_stream.requested.pop_front() else {
+        let Some(PendingCreate { upstream_id, client_id: id, is_awaited }) =
+            own_stream.pending_creates.pop_front()
+        else {
             return Ok(());
         };
         own_stream.created_revision = response.revision();
         if response.canceled {
-            own_stream.ids.remove(&number);
+            own_stream.ids.remove(&upstream_id);
             if !is_awaited {
                 // Return Unavailable, because the client is not at fault. It will reconnect, perhaps with a new token.
                 return Err(Status::unavailable("the watch was lost and cannot be created again"));
             }
-            let client_watch_id = if response.watch_id == number { id } else { response.watch_id };
+            let client_watch_id =
+                if response.watch_id == upstream_id { id } else { response.watch_id };
             self.push(client_watch_id, response);
-            if let Some(watcher) = self.watcher_at(number, id) {
+            if let Some(watcher) = self.watcher_at(upstream_id, id) {
                 self.remove(id);
                 // As in etcd, the next watcher reuses this id.
                 if watcher.request.watch_id == 0 && self.next_id == id + 1 {
@@ -359,7 +362,7 @@ impl Client {
         if is_awaited {
             self.push(id, response);
         }
-        if let Some(watcher) = self.watcher_at(number, id) {
+        if let Some(watcher) = self.watcher_at(upstream_id, id) {
             if is_awaited {
                 let start = watcher.request.start_revision;
                 watcher.next_revision.set(if start == 0 { response.revision() + 1 } else { start });
@@ -368,7 +371,7 @@ impl Client {
         }
         if let Some(own_stream) = &mut self.own_stream
             && own_stream.is_progress_pending
-            && own_stream.requested.is_empty()
+            && own_stream.pending_creates.is_empty()
         {
             own_stream.request_progress();
         }
@@ -391,7 +394,7 @@ impl Client {
     /// Closes the dedicated stream if it has no watchers.
     fn close_unused(&mut self) {
         let is_unused = |own_stream: &mut OwnStream| {
-            own_stream.ids.is_empty() && own_stream.requested.is_empty()
+            own_stream.ids.is_empty() && own_stream.pending_creates.is_empty()
         };
         if self
             .own_stream
@@ -469,18 +472,16 @@ impl Client {
         }
         let Some(own_stream) = self.own_stream.take() else { return Ok(()) };
         sleep(RETRY_INTERVAL).await;
-        let is_create_awaited = |number: i64| {
-            own_stream
-                .requested
-                .iter()
-                .any(|(other, _, is_awaited)| *other == number && *is_awaited)
+        let is_create_awaited = |upstream_id: i64| {
+            let mut pending = own_stream.pending_creates.iter();
+            pending.any(|create| create.upstream_id == upstream_id && create.is_awaited)
         };
         let mut watches: Vec<(i64, i64)> =
-            own_stream.ids.iter().map(|(number, id)| (*number, *id)).collect();
+            own_stream.ids.iter().map(|(upstream_id, id)| (*upstream_id, *id)).collect();
         watches.sort_unstable();
-        for (number, id) in watches {
-            match self.watcher_at(number, id) {
-                Some(_) => self.create(id, is_create_awaited(number)).await?,
+        for (upstream_id, id) in watches {
+            match self.watcher_at(upstream_id, id) {
+                Some(_) => self.create(id, is_create_awaited(upstream_id)).await?,
                 None => self.confirm_cancel(id),
             }
         }

@@ -16,9 +16,8 @@ pub(super) struct OwnStream {
     pub(super) refresh: Refresh,
     /// Maps the watch ids on this stream to the client's watch ids.
     pub(super) ids: HashMap<i64, i64>,
-    /// Pending create requests, in response order: the id on this stream, the client's id, and whether the client
-    /// awaits the response.
-    pub(super) requested: VecDeque<(i64, i64, bool)>,
+    /// Unanswered create requests, in the order of their responses.
+    pub(super) pending_creates: VecDeque<PendingCreate>,
     /// The fragments of an incomplete response, by watch id. They are forwarded together, because the Go client drops a
     /// response for another watcher that arrives between them. A server sends one fragmented response at a time.
     pub(super) fragments: HashMap<i64, Vec<Response>>,
@@ -35,15 +34,22 @@ pub(super) struct OwnStream {
     outdated: usize,
 }
 
+/// A create request that the server has not answered yet.
+pub(super) struct PendingCreate {
+    /// The watch's id on this stream.
+    pub(super) upstream_id: i64,
+    pub(super) client_id: i64,
+    /// Whether the client awaits the response.
+    pub(super) is_awaited: bool,
+}
+
 impl OwnStream {
     pub(super) fn new(stream: BidiStream) -> Self {
-        let ids = HashMap::new();
-        let requested = VecDeque::new();
         Self {
             refresh: Refresh::new(&stream),
             stream,
-            ids,
-            requested,
+            ids: HashMap::new(),
+            pending_creates: VecDeque::new(),
             fragments: HashMap::new(),
             last_watch_id: 0,
             created_revision: 0,
@@ -56,12 +62,13 @@ impl OwnStream {
     /// Requests a watch for a watcher, and returns the watch's id on this stream.
     pub(super) fn create(&mut self, id: i64, request: WatchCreateRequest, is_awaited: bool) -> i64 {
         self.last_watch_id += 1;
-        self.ids.insert(self.last_watch_id, id);
-        self.requested.push_back((self.last_watch_id, id, is_awaited));
+        let upstream_id = self.last_watch_id;
+        self.ids.insert(upstream_id, id);
+        self.pending_creates.push_back(PendingCreate { upstream_id, client_id: id, is_awaited });
         self.outdated = self.progress_in_flight;
-        let request = WatchCreateRequest { watch_id: self.last_watch_id, ..request };
+        let request = WatchCreateRequest { watch_id: upstream_id, ..request };
         self.send(RequestUnion::CreateRequest(request));
-        self.last_watch_id
+        upstream_id
     }
 
     pub(super) fn request_progress(&mut self) {
@@ -73,7 +80,7 @@ impl OwnStream {
     /// Whether a progress response at `revision` covers all watches. If not, progress is requested again.
     pub(super) fn covers_all_watches(&mut self, revision: i64) -> bool {
         self.progress_in_flight = self.progress_in_flight.saturating_sub(1);
-        if !self.requested.is_empty() {
+        if !self.pending_creates.is_empty() {
             self.outdated = self.outdated.saturating_sub(1);
             return false;
         }
