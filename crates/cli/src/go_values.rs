@@ -4,6 +4,8 @@ use std::borrow::Cow;
 use std::fmt;
 use std::time::Duration;
 
+pub use etched_proto::text::quote;
+
 /// Why a value is invalid, with Go's error text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ValueError(pub String);
@@ -42,25 +44,6 @@ impl NumberError {
         };
         ValueError(format!("strconv.{function}: parsing {}: {reason}", quote(text)))
     }
-}
-
-/// `text` in double quotes, as Go's `%q` writes it.
-pub fn quote(text: &str) -> String {
-    let mut quoted = String::from("\"");
-    for character in text.chars() {
-        match character {
-            '"' | '\\' => quoted.extend(['\\', character]),
-            '\n' => quoted.push_str("\\n"),
-            '\r' => quoted.push_str("\\r"),
-            '\t' => quoted.push_str("\\t"),
-            control if control.is_control() => {
-                quoted.push_str(&format!("\\x{:02x}", control as u32))
-            }
-            plain => quoted.push(plain),
-        }
-    }
-    quoted.push('"');
-    quoted
 }
 
 /// Formats an I/O error as Go does, for example `no such file or directory`.

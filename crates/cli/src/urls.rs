@@ -7,6 +7,9 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
+pub use etched_proto::url::Scheme;
+use etched_proto::url::{UrlParts, split_host_port};
+
 use crate::go_values::quote;
 use crate::secrets::hide_credentials;
 
@@ -18,19 +21,6 @@ pub struct Url {
     scheme: Scheme,
     authority: String,
     path: String,
-}
-
-/// The transport that a URL selects.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Scheme {
-    /// Plain TCP.
-    Http,
-    /// TLS over TCP.
-    Https,
-    /// Plain unix socket.
-    Unix,
-    /// TLS over a unix socket.
-    Unixs,
 }
 
 /// What is wrong with a URL, in etcd's or Go's words.
@@ -58,15 +48,9 @@ impl Url {
         let text = text.trim();
         let parts =
             split(text).map_err(|reason| UrlError(format!("parse {}: {reason}", quote(text))))?;
-        let scheme = match parts.scheme.as_str() {
-            "http" => Scheme::Http,
-            "https" => Scheme::Https,
-            "unix" => Scheme::Unix,
-            "unixs" => Scheme::Unixs,
-            _ => {
-                let scheme_error = "URL scheme must be http, https, unix, or unixs";
-                return Err(UrlError(format!("{scheme_error}: {text}")));
-            }
+        let Some(scheme) = Scheme::parse(&parts.scheme) else {
+            let scheme_error = "URL scheme must be http, https, unix, or unixs";
+            return Err(UrlError(format!("{scheme_error}: {text}")));
         };
         if !scheme.is_unix() {
             if split_host_port(&parts.authority).is_none() {
@@ -145,18 +129,6 @@ impl fmt::Display for Url {
     }
 }
 
-impl Scheme {
-    /// Whether the scheme uses a unix socket.
-    pub fn is_unix(self) -> bool {
-        matches!(self, Self::Unix | Self::Unixs)
-    }
-
-    /// Whether the scheme uses TLS.
-    pub fn is_tls(self) -> bool {
-        matches!(self, Self::Https | Self::Unixs)
-    }
-}
-
 /// Calls `parse`, and keeps credentials out of its error. The parser would quote a part of a malformed password.
 pub(crate) fn with_safe_error<T>(
     text: &str,
@@ -172,17 +144,6 @@ pub(crate) fn with_safe_error<T>(
 /// Joins the URLs with commas.
 pub fn join(urls: &[Url]) -> String {
     urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",")
-}
-
-/// Splits `host:port` or `[host]:port`. Returns `None` if the port is missing or ambiguous.
-pub fn split_host_port(authority: &str) -> Option<(&str, &str)> {
-    if let Some(bracketed) = authority.strip_prefix('[') {
-        let (host, rest) = bracketed.split_once(']')?;
-        let port = rest.strip_prefix(':')?;
-        return (!port.contains([':', '[', ']'])).then_some((host, port));
-    }
-    let (host, port) = authority.rsplit_once(':')?;
-    (!host.contains([':', '[', ']']) && !port.contains(['[', ']'])).then_some((host, port))
 }
 
 struct Parts {
@@ -206,16 +167,19 @@ fn split(text: &str) -> Result<Parts, String> {
             return Err("first path segment in URL cannot contain colon".into());
         }
     }
-    let (authority, path) = match rest.strip_prefix("//") {
-        Some(rest) => rest.split_at(rest.find('/').unwrap_or(rest.len())),
+    let (host, path) = match rest.strip_prefix("//") {
+        Some(rest) => {
+            let parts = UrlParts::with_scheme(&scheme, rest);
+            (parts.address, parts.path)
+        }
         // `unix:name` has neither an authority nor a path. Go calls such a URL opaque.
         None if !rest.starts_with('/') && !scheme.is_empty() => ("", ""),
         None => ("", rest),
     };
-    let host = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
     let authority = parse_host(&scheme, host)?;
     check_escapes(path, |_| true)?;
-    Ok(Parts { scheme, after_scheme, authority, path: path.to_owned() })
+    let path = path.to_owned();
+    Ok(Parts { scheme, after_scheme, authority, path })
 }
 
 fn split_scheme(text: &str) -> Result<(String, &str), String> {

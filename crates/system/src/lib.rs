@@ -13,6 +13,7 @@
 //! This crate does not enforce the budgets. The code that uses a budget defines what happens when it is exhausted.
 
 mod cgroup;
+mod file_thread;
 mod go_variables;
 #[cfg(target_os = "linux")]
 mod only_handle;
@@ -29,6 +30,7 @@ mod volume;
 use std::path::Path;
 use std::sync::OnceLock;
 
+pub use file_thread::FileThread;
 #[cfg(target_os = "linux")]
 pub use only_handle::is_only_handle;
 pub use page_cache::page_cache_bytes;
@@ -40,7 +42,7 @@ pub use terminal::has_window;
 pub use unfinished::{
     Removal, Unfinished, Uninterrupted, catch_interrupt, remove_unfinished_on_signals,
 };
-pub use volume::Blocks;
+pub use volume::{Blocks, size_text};
 
 const MIB: usize = 1 << 20;
 /// The minimum memory limit from which budgets are computed. Lower limits are raised to this value, because the budgets

@@ -47,10 +47,10 @@ const RULES: [CrateRule; 42] = [
         must_not_reach: &NET,
     },
     CrateRule { name: "etched-dns", may_use: &[], must_not_reach: &["raft", "redb"] },
-    CrateRule { name: "etched-tls", may_use: &[], must_not_reach: &NET_AND_RAFT },
+    CrateRule { name: "etched-tls", may_use: &["etched-system"], must_not_reach: &NET_AND_RAFT },
     CrateRule {
         name: "etched-transport",
-        may_use: &["etched-proto"],
+        may_use: &["etched-proto", "etched-system"],
         must_not_reach: &["raft", "redb", "h2", "tonic"],
     },
     CrateRule {
@@ -345,7 +345,11 @@ const RULES: [CrateRule; 42] = [
         ],
         must_not_reach: &["raft", "redb"],
     },
-    CrateRule { name: "etched-cli", may_use: &["etched-cluster"], must_not_reach: &NET },
+    CrateRule {
+        name: "etched-cli",
+        may_use: &["etched-cluster", "etched-proto"],
+        must_not_reach: &NET,
+    },
     CrateRule { name: "etched-fuzz", may_use: &[], must_not_reach: &PURE },
     CrateRule { name: "xtask", may_use: &[], must_not_reach: &["etched-proto"] },
 ];
