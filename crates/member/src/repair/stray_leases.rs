@@ -13,8 +13,8 @@ use crate::repair::evidence::protocol::{Hashed, RollingHash};
 /// keyed by member id, and hold the nonce of the peer's process.
 #[derive(Debug, Default)]
 pub(super) struct StrayLeases {
-    equal: BTreeMap<u64, Option<u64>>,
-    reported: BTreeMap<u64, Option<u64>>,
+    equal: BTreeMap<u64, u64>,
+    reported: BTreeMap<u64, u64>,
 }
 
 impl StrayLeases {
@@ -23,13 +23,11 @@ impl StrayLeases {
     pub(super) fn exclude(&mut self, hashes: &mut [(u64, Hashed<RollingHash>)]) {
         let Some(((_, Hashed { hash: own, .. }), others)) = hashes.split_first() else { return };
         let mut were_equal = true;
-        let mut has_older_member = false;
         for (id, other) in others.iter().filter(|(_, other)| other.hash.state.is_some()) {
             self.record(own, *id, other);
             were_equal &= self.equal.get(id) == Some(&other.nonce);
-            has_older_member |= other.hash.without_leases.is_none();
         }
-        if were_equal || has_older_member {
+        if were_equal {
             return;
         }
         for (_, Hashed { hash, .. }) in hashes {
@@ -57,14 +55,6 @@ impl StrayLeases {
     }
 }
 
-/// Returns whether two members' hashes match. Leases are ignored, unless `other` did not send hashes that exclude them.
-pub(super) fn agree(own: &RollingHash, other: &RollingHash) -> bool {
-    match other.without_leases {
-        Some(_) => other.without_leases == own.without_leases,
-        None => (other.state, other.changes) == (own.state, own.changes),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -73,12 +63,12 @@ mod tests {
     fn peer_hash(nonce: u64, keys: u32, leases: u32) -> Hashed<RollingHash> {
         let all = Some(keys + 10 * leases);
         let hash = RollingHash { state: all, changes: all, without_leases: Some([Some(keys); 2]) };
-        Hashed { hash, nonce: Some(nonce) }
+        Hashed { hash, nonce }
     }
 
     /// Returns whether a member with key hash 1 and lease hash 1 differs from `other`. A third member is lagging.
     fn differs(leases: &mut StrayLeases, other: Hashed<RollingHash>) -> bool {
-        let behind = Hashed { hash: RollingHash::default(), nonce: Some(9) };
+        let behind = Hashed { hash: RollingHash::default(), nonce: 9 };
         let mut hashes = [(1, peer_hash(0, 1, 1)), (2, other), (3, behind)];
         leases.exclude(&mut hashes);
         let [own, other, _] = hashes.map(|(_, Hashed { hash, .. })| (hash.state, hash.changes));
@@ -96,15 +86,5 @@ mod tests {
         assert!(!differs(leases, peer_hash(5, 1, 1)));
         assert!(differs(leases, peer_hash(5, 1, 2)));
         assert!(!differs(leases, peer_hash(6, 1, 2)), "a new process needs a new match first");
-    }
-
-    #[test]
-    fn hash_from_an_older_release_is_compared_including_leases() {
-        for (hash, is_equal) in [(11, true), (21, false)] {
-            let response = format!(r#"{{"state":{hash},"changes":{hash},"nonce":5}}"#);
-            let older: Hashed<RollingHash> = serde_json::from_str(&response).unwrap();
-            assert_eq!(differs(&mut StrayLeases::default(), older), !is_equal);
-            assert_eq!(agree(&peer_hash(0, 1, 1).hash, &older.hash), is_equal);
-        }
     }
 }

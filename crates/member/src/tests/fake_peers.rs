@@ -51,7 +51,7 @@ impl FakePeers {
     }
 
     pub(super) fn wait(&self, id: u64, standby: Standby) {
-        self.set_response(id, STATUS, &Status::Standby(standby));
+        self.set_response(id, STATUS, &Status::Standby(Standby { peer_urls: urls(id), ..standby }));
     }
 
     pub(super) fn delay(&self, milliseconds: u64) {

@@ -11,6 +11,7 @@ use super::fake_peers::assert_has;
 use super::running::{Running, caller, sleep_ms, with_member};
 use crate::lifecycle::Transition;
 use crate::repair::evidence::damage::{Damage, DamageKind, DataFault};
+use crate::repair::evidence::history::LogHistory;
 use crate::repair::evidence::protocol::{
     Hashed, ROLLING_HASH, RollingHash, RollingRequest, STORE_HASH, StoreHash, StoreHashRequest,
 };
@@ -26,7 +27,8 @@ impl Running {
     /// Writes a key, and returns the hash of the store.
     async fn put_and_hash(&self) -> StoreHash {
         let revision = self.put().await;
-        let request = StoreHashRequest { history: None, caller: caller(2), revision };
+        let request =
+            StoreHashRequest { history: LogHistory::default(), caller: caller(2), revision };
         self.json(STORE_HASH, &request).await.unwrap()
     }
 
@@ -39,13 +41,13 @@ impl Running {
 
     fn set_rolling_hashes(&self, hashes: [RollingHash; 2], nonce: u64) {
         for (id, hash) in [2, 3].into_iter().zip(hashes) {
-            self.others.set_response(id, ROLLING_HASH, &Hashed { hash, nonce: Some(nonce) });
+            self.others.set_response(id, ROLLING_HASH, &Hashed { hash, nonce });
         }
     }
 
     fn set_store_hash(&self, ids: &[u64], hash: StoreHash) {
         for id in ids {
-            self.others.set_response(*id, STORE_HASH, &Hashed { hash, nonce: Some(1) });
+            self.others.set_response(*id, STORE_HASH, &Hashed { hash, nonce: 1 });
         }
     }
 
@@ -54,16 +56,13 @@ impl Running {
         self.set_rolling_hashes(Default::default(), nonce);
         let from = self.state.repair.hashes.lock().last();
         self.put().await;
-        let RollingHash { state, changes, .. } =
-            self.state.repair.hashes.lock().get(from, from + 1);
-        self.set_rolling_hashes(
-            bits.map(|bits| RollingHash {
-                state,
-                changes: changes.map(|hash| hash ^ bits),
-                without_leases: None,
-            }),
-            nonce,
-        );
+        let own = self.state.repair.hashes.lock().get(from, from + 1);
+        let flipped = |bits: u32| {
+            let flip = |hash: Option<u32>| hash.map(|hash| hash ^ bits);
+            let without_leases = own.without_leases.map(|[state, changes]| [state, flip(changes)]);
+            RollingHash { state: own.state, changes: flip(own.changes), without_leases }
+        };
+        self.set_rolling_hashes(bits.map(flipped), nonce);
         sleep_ms(1000).await;
     }
 
@@ -176,7 +175,11 @@ fn peer_applied_indexes_are_recorded_only_after_the_member_is_published() {
         repair.hashes.lock().push([7; 2], [1; 2]);
         member.set_rolling_hashes(
             [
-                RollingHash { state: Some(1), changes: Some(7), without_leases: None },
+                RollingHash {
+                    state: Some(1),
+                    changes: Some(7),
+                    without_leases: Some([Some(1), Some(7)]),
+                },
                 RollingHash::default(),
             ],
             1,
@@ -192,7 +195,12 @@ fn rolling_hash_request_waits_briefly_for_an_unapplied_entry() {
         let hashes = &member.state.repair.hashes;
         for (delay_ms, expected) in [(100, Some(7)), (300, None)] {
             let from = hashes.lock().last();
-            let request = RollingRequest { history: None, caller: caller(2), from, to: from + 1 };
+            let request = RollingRequest {
+                history: LogHistory::default(),
+                caller: caller(2),
+                from,
+                to: from + 1,
+            };
             let apply = async {
                 sleep_ms(delay_ms).await;
                 hashes.lock().push([7; 2], [1; 2]);

@@ -16,13 +16,13 @@ use crate::repair::evidence::protocol::{
 };
 use crate::repair::evidence::refusal::Refusal;
 use crate::repair::evidence::ticket::{JoinSecret, Ticket};
-use crate::repair::running::serve::{self, RepairResponse};
+use crate::repair::running::serve::RepairResponse;
 use crate::repair::running::{join, promote};
 use crate::state::gate::Gate::{AutoJoin, SelfRepair};
 
 /// The status of a damaged process that has sent this ticket to the member `helper`.
 fn standby(ticket: Option<Ticket>, helper: u64) -> Standby {
-    let digest = ticket.map(|ticket| ticket.digest(&urls(helper)));
+    let digest = ticket.map(|ticket| ticket.digest(&urls(helper))).unwrap_or_default();
     Standby { damage: Some("damage".to_owned()), nonce: 5, digest, ..Standby::default() }
 }
 
@@ -125,21 +125,13 @@ fn store_is_sent_only_to_a_verified_damaged_peer() {
 }
 
 #[test]
-fn store_request_without_a_ticket_is_accepted_only_from_a_verified_older_peer() {
-    with_member(&[], async |member| {
-        let request = StoreRequest { ticket: None, ..store_request(member, 2) };
-        assert_eq!(member.post(STORE, &request).await.err(), Some(other_process(2)));
+fn request_without_a_ticket_is_rejected() {
+    with_member(&[AutoJoin], async |member| {
+        let store = StoreRequest { ticket: None, ..store_request(member, 2) };
+        let join = JoinRequest { ticket: None, ..join_request(member, 2) };
         member.others.wait(2, standby(None, 1));
-        let body = serde_json::to_vec(&request).unwrap();
-        let refusal = serve::handle(&member.state, None, STORE, &body).await.err();
-        assert_eq!(refusal, Some(Refusal::OtherAddress(urls(2).concat())));
-        assert_eq!(member.post(STORE, &request).await.err(), None);
-        sleep_ms(100).await;
-        member.lose_quorum();
-        assert_eq!(
-            member.post(STORE, &request).await.err(),
-            Some(Refusal::NoQuorum(Error::Timeout))
-        );
+        assert_eq!(member.post(STORE, &store).await.err(), Some(Refusal::NoTicket));
+        assert_eq!(member.post(JOIN, &join).await.err(), Some(Refusal::NoTicket));
     });
 }
 

@@ -256,7 +256,7 @@ async fn damaged_wal_is_kept_until_a_quorum_assigns_a_new_member_id() {
     let request: JoinRequest = serde_json::from_slice(&member.others.last_body()).unwrap();
     let status = member.status();
     let digest = request.ticket.unwrap().digest(&urls(3));
-    assert_eq!((status.nonce, status.digest), (request.nonce, Some(digest)));
+    assert_eq!((status.nonce, status.digest), (request.nonce, digest));
     assert_eq!((request.former, request.has_log), (Some(caller(1)), true));
     assert_eq!(member.others.take_requests(JOIN), [3]);
     disk.restart(etched_sim::Loss::Unsynced);

@@ -4,7 +4,7 @@
 //! The member sends a digest of the user's password hash, roles and permissions. The leader waits for a read index and
 //! compares the digest with its own. If they match, the missing entries revoke nothing from this user, so the member
 //! can authorize the request without them. Otherwise the member must catch up. It must also catch up if the leader runs
-//! etcd or an earlier release, which do not serve this path.
+//! etcd, which does not serve this path.
 
 use std::sync::Arc;
 use std::time::Duration;

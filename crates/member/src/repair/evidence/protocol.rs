@@ -1,7 +1,7 @@
 //! The repair requests that etched members send to each other's peer URLs. All are POST requests with a JSON body.
 //!
-//! etcd and older etched releases respond with 404. A rejected request gets status 409 and a one-sentence reason. Every
-//! field that the previous release does not send has a default.
+//! etcd responds with 404. A rejected request gets status 409 and a one-sentence reason. A rolling upgrade from the
+//! previous release must work, so a new field needs a default, and every field that it reads is still sent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -70,11 +70,11 @@ pub struct Standby {
     pub damage: Option<String>,
     /// Distinguishes this process from another one with the same settings.
     pub nonce: u64,
-    /// The digest of the current request's [`Ticket`], or empty if there is none. Only etched 0.1.0 sends `None`.
-    pub digest: Option<Vec<u8>>,
+    /// The digest of the current request's [`Ticket`], or empty if there is none.
+    pub digest: Vec<u8>,
     /// The last index and the history of the WAL, if the WAL is intact.
     pub log: Option<(u64, LogHistory)>,
-    /// All peer URLs of this member found in its settings or its files. etched 0.1 sends none.
+    /// All peer URLs of this member found in its settings or its files.
     pub peer_urls: Vec<String>,
 }
 
@@ -95,7 +95,7 @@ pub struct ClusterView {
     pub admits: bool,
     /// The highest index that each member is known to have applied.
     pub applied: BTreeMap<u64, u64>,
-    /// Whether the member verified which peer reported each index. etched 0.1 can attribute an index to the wrong peer.
+    /// Whether the member verified which peer reported each index. Peers ignore `applied` without it.
     pub is_applied_verified: bool,
     /// Whether the member has requested its own promotion.
     pub promotes_itself: bool,
@@ -105,7 +105,7 @@ pub struct ClusterView {
     pub removals: Removals,
     /// Whether the member's disk is full or nearly full.
     pub has_little_space: bool,
-    /// The space for new data on the member's disk. It is 0 if there is hardly any, and up to etched 0.1.3.
+    /// The space for new data on the member's disk. It is 0 if there is hardly any.
     pub free_bytes: u64,
     /// The member and the type of each active alarm.
     pub alarms: Vec<(u64, i32)>,
@@ -171,7 +171,7 @@ pub struct Joined {
 /// entries.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RollingRequest {
-    pub history: Option<LogHistory>,
+    pub history: LogHistory,
     pub caller: Caller,
     pub from: u64,
     pub to: u64,
@@ -185,13 +185,13 @@ pub struct RollingHash {
     pub state: Option<u32>,
     /// Hash of the changes made by the entries.
     pub changes: Option<u32>,
-    /// Both hashes without the set of leases. Members up to 0.1.1 do not send them.
+    /// Both hashes without the set of leases. Present whenever `state` is.
     pub without_leases: Option<[Option<u32>; 2]>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct StoreHashRequest {
-    pub history: Option<LogHistory>,
+    pub history: LogHistory,
     pub caller: Caller,
     pub revision: i64,
 }
@@ -208,7 +208,7 @@ pub struct StoreHash {
 pub struct Hashed<T> {
     #[serde(flatten)]
     pub hash: T,
-    pub nonce: Option<u64>,
+    pub nonce: u64,
 }
 
 /// Why a request failed.

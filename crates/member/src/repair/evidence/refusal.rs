@@ -28,10 +28,8 @@ pub enum Refusal {
     OtherProcess(String),
     #[error("the members cannot reach {url}: {reason}")]
     Unreachable { url: String, reason: String },
-    #[error(
-        "the request does not come from the address of {0}. Upgrade that member, so that it can prove who it is"
-    )]
-    OtherAddress(String),
+    #[error("the request has no ticket")]
+    NoTicket,
     #[error("another member is being repaired, or is joining")]
     Busy,
     #[error("the other members have no quorum: {}", .0.status().1)]

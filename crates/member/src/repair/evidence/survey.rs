@@ -79,7 +79,7 @@ impl Survey {
     }
 
     /// Returns whether a cluster with a different history is active and expects a member at `urls`. A peer that runs
-    /// etcd or etched 0.1.0 counts as active even without a leader, because it would mix the two histories.
+    /// etcd counts as active even without a leader, because it would mix the two histories.
     pub(crate) fn has_active_fork(
         &self,
         own: Caller,
@@ -261,7 +261,7 @@ fn check_owner(
             None => cluster_id.is_none_or(|id| id == view.cluster_id),
         },
         Status::Standby(Standby { peer_urls, .. }) => {
-            peer_urls.is_empty() || peer_urls.iter().any(|url| urls.contains(url))
+            peer_urls.iter().any(|url| urls.contains(url))
         }
     };
     is_owner

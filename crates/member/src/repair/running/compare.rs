@@ -29,7 +29,7 @@ use crate::repair::evidence::protocol::{
 };
 use crate::repair::evidence::refusal::Refusal;
 use crate::repair::evidence::repair_state::RepairState;
-use crate::repair::stray_leases::{StrayLeases, agree};
+use crate::repair::stray_leases::StrayLeases;
 use crate::state::clock;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
@@ -54,7 +54,7 @@ pub(super) async fn rolling_hash(repair: &RepairState, from: u64, to: u64) -> Ha
         }
         tokio::time::sleep(CATCH_UP_TIMEOUT / 10).await;
     }
-    Hashed { hash: repair.hashes.lock().get(from, to), nonce: Some(repair.nonce) }
+    Hashed { hash: repair.hashes.lock().get(from, to), nonce: repair.nonce }
 }
 
 /// Handles a peer's request for the hash of the whole store.
@@ -69,7 +69,7 @@ pub(super) async fn store_hash(
         member.reader.hash_kv_while(revision, should_continue)
     });
     let (KvHash { hash, compact_revision, .. }, _) = hashed.await?;
-    Ok(Hashed { hash: StoreHash { hash, compact_revision }, nonce: Some(state.repair.nonce) })
+    Ok(Hashed { hash: StoreHash { hash, compact_revision }, nonce: state.repair.nonce })
 }
 
 /// Runs `hash` on a thread with a low priority.
@@ -163,12 +163,13 @@ impl Comparison {
         let own = member.repair.hashes.lock().get(from, to);
         let request = RollingRequest {
             caller: member.identity.as_caller(),
-            history: Some(member.identity.history()),
+            history: member.identity.history(),
             from,
             to,
         };
         let endpoint = (ROLLING_HASH, member.config.election_timeout + CATCH_UP_TIMEOUT);
-        let mut hashes = vec![(member.member_id.get(), Hashed { hash: own, nonce: None })];
+        let mut hashes =
+            vec![(member.member_id.get(), Hashed { hash: own, nonce: member.repair.nonce })];
         for (id, response) in self
             .request_hashes::<RollingHash>(|id| !unsupported.contains_key(&id), endpoint, &request)
             .await
@@ -183,8 +184,11 @@ impl Comparison {
                     // again only once its hashes match.
                     let was_equal =
                         own.state == Some(EMPTY_STATE) || self.agreed.borrow().contains_key(&id);
-                    if was_equal && own.state.is_some() && agree(&own, &hashed.hash) {
-                        self.agreed.borrow_mut().extend(hashed.nonce.map(|nonce| (id, nonce)));
+                    if was_equal
+                        && own.state.is_some()
+                        && hashed.hash.without_leases == own.without_leases
+                    {
+                        self.agreed.borrow_mut().insert(id, hashed.nonce);
                     }
                     hashes.push((id, hashed));
                 }
@@ -229,9 +233,9 @@ impl Comparison {
         // If the store has no keys, healthy members can have different hashes.
         let Ok(CurrentHash { hash: own, has_live_keys: true }) = own else { return true };
         let caller = state.identity.as_caller();
-        let history = Some(state.identity.history());
+        let history = state.identity.history();
         let request = StoreHashRequest { caller, history, revision: own.revision };
-        let mut votes = vec![self.vote(state.member_id.get(), None, own.hash)];
+        let mut votes = vec![self.vote(state.member_id.get(), state.repair.nonce, own.hash)];
         for (id, response) in self
             .request_hashes::<StoreHash>(
                 |id| seen.contains(&id),
@@ -244,9 +248,9 @@ impl Comparison {
                 && hash.compact_revision == own.compact_revision
             {
                 votes.push(self.vote(id, nonce, hash.hash));
-                self.agreed
-                    .borrow_mut()
-                    .extend(nonce.filter(|_| hash.hash == own.hash).map(|nonce| (id, nonce)));
+                if hash.hash == own.hash {
+                    self.agreed.borrow_mut().insert(id, nonce);
+                }
             }
         }
         let is_complete =
@@ -254,12 +258,8 @@ impl Comparison {
         is_complete || self.conclude(&[votes], attempt, &format!("at revision {}", own.revision))
     }
 
-    fn vote(&self, member_id: u64, nonce: Option<u64>, hash: u32) -> HashVote {
-        let has_agreed = self
-            .agreed
-            .borrow()
-            .get(&member_id)
-            .is_some_and(|agreed_nonce| Some(*agreed_nonce) == nonce);
+    fn vote(&self, member_id: u64, nonce: u64, hash: u32) -> HashVote {
+        let has_agreed = self.agreed.borrow().get(&member_id) == Some(&nonce);
         HashVote { member_id, hash, has_agreed: has_agreed || self.has_joined }
     }
 

@@ -37,31 +37,23 @@ pub(super) async fn send(
     from: Option<SocketAddr>,
 ) -> Result<StoreStream, Refusal> {
     let id = request.caller.member_id;
-    let audit = |user: String, outcome| {
+    let audit = |user: String, outcome: Outcome<'_>| {
         let origin = Origin { user, address: from };
         let audit = state.audit.as_ref();
         audit.inspect(|audit| audit.on_call_end(&origin, "etched/StoreTransfer", None, outcome));
     };
-    let refusal = check_sender(state, &request, from).await.err();
-    let empty_response = Bytes::new();
-    let text = refusal.as_ref().map(Refusal::to_string).unwrap_or_default();
-    if let Some(refusal) = refusal {
-        audit(String::new(), Outcome::Refused(&text));
+    if let Err(refusal) = check_sender(state, &request).await {
+        audit(String::new(), Outcome::Refused(&refusal.to_string()));
         return Err(refusal);
     }
     let permit =
         Arc::clone(&state.repair.send_permit).try_acquire_owned().map_err(|_| Refusal::Busy)?;
-    if request.ticket.is_none() {
-        // A request without a ticket comes from etched 0.1.0. That release has no log history, and needs a store
-        // that is not behind its WAL.
-        state.reads.wait_for_linearizable_read().await.map_err(Refusal::NoQuorum)?;
-    }
     check_no_corrupt_alarm(&state.cluster, state.member_id)?;
     state.backlog.commit_now().await?;
     let view = state.store.view();
     let mark = send_snapshot::mark(&view);
     tracing::warn!("remote-peer-id" = %format!("{id:x}"), index = mark.index, "sending the store to a member that repairs itself");
-    audit(format!("member {id:x}"), Outcome::Done(&empty_response));
+    audit(format!("member {id:x}"), Outcome::Done(&Bytes::new()));
     let (sender, chunks) = mpsc::channel(CHANNEL_CAPACITY);
     let member = Arc::clone(state);
     let work = move || {
@@ -84,21 +76,14 @@ pub(super) async fn send(
     Ok(StoreStream { mark: protocol::write_mark(mark), chunks })
 }
 
-async fn check_sender(
-    state: &MemberState,
-    request: &StoreRequest,
-    from: Option<SocketAddr>,
-) -> Result<(), Refusal> {
+async fn check_sender(state: &MemberState, request: &StoreRequest) -> Result<(), Refusal> {
     let id = request.caller.member_id;
     let urls = state.cluster.read().members.get(&id).map(|member| member.peer_urls.clone());
     let urls = urls.filter(|_| id != state.member_id.get()).ok_or(Refusal::NoMember(id))?;
     if sender::check_ticket(state, &urls, request.ticket).await?.damage.is_none() {
         return Err(Refusal::OtherProcess(urls.join(",")));
     }
-    match request.ticket {
-        Some(_) => Ok(()),
-        None => sender::check_address(&urls, from.map(|from| from.ip())).await,
-    }
+    Ok(())
 }
 
 /// Fails while a CORRUPT alarm is active for this member or the whole cluster. Copying the store would give suspect

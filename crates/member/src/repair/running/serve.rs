@@ -55,12 +55,12 @@ pub async fn handle(
         }
         ROLLING_HASH if has_self_repair => {
             let RollingRequest { caller, history, from, to } = decode(body)?;
-            check_cluster(&member.identity, member.cluster_id, caller, history.as_ref())?;
+            check_cluster(&member.identity, member.cluster_id, caller, Some(&history))?;
             encode(&compare::rolling_hash(&member.repair, from, to).await)
         }
         STORE_HASH if has_self_repair => {
             let StoreHashRequest { caller, history, revision } = decode(body)?;
-            check_cluster(&member.identity, member.cluster_id, caller, history.as_ref())?;
+            check_cluster(&member.identity, member.cluster_id, caller, Some(&history))?;
             encode(&compare::store_hash(member, revision).await?)
         }
         STORE if has_self_repair => {

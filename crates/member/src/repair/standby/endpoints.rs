@@ -82,7 +82,7 @@ impl StandbyEndpoints {
     /// Creates the ticket for a request to the member at `helper`, and invalidates the previous ticket.
     pub(super) fn ticket_for(&self, helper: &[String]) -> Ticket {
         let ticket = Ticket::random();
-        self.standby.lock().digest = Some(ticket.digest(helper));
+        self.standby.lock().digest = ticket.digest(helper);
         ticket
     }
 

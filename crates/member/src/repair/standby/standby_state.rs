@@ -186,7 +186,7 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
         let standby = Standby {
             damage,
             nonce: ticket::nonce(),
-            digest: Some(Vec::new()),
+            digest: Vec::new(),
             log: None,
             peer_urls: known_urls(config, saved.as_ref()),
         };
