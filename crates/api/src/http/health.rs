@@ -87,11 +87,9 @@ pub(super) async fn health(member: &MemberState, query: Option<&str>) -> Respons
             response
         }
         Some(cause) => {
-            let reason = cause.to_string();
             member.metrics.health_failures.inc();
-            tracing::warn!(reason, "serving /health false");
             report_cause(&cause);
-            let body = format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n");
+            let body = format!("{{\"health\":\"false\",\"reason\":\"{cause}\"}}\n");
             text(StatusCode::SERVICE_UNAVAILABLE, body)
         }
     }

@@ -105,7 +105,6 @@ pub(crate) async fn run(mode: AutoCompaction, reader: &Reader, proposer: Propose
     let Some(mut schedule) = Schedule::new(mode, clock::now()) else {
         return;
     };
-    // Each step is logged twice, because filters exist both for etcd's messages and for those without the mode.
     let (kind, period, keep) = match schedule {
         Schedule::Periodic { period, .. } => {
             ("periodic", Some(tracing::field::debug(period)), None)
@@ -122,7 +121,6 @@ pub(crate) async fn run(mode: AutoCompaction, reader: &Reader, proposer: Propose
         let Some(revision) = schedule.due_revision(now, reader.current_revision()) else {
             continue;
         };
-        tracing::info!(revision, "starting auto compaction");
         tracing::info!(
             revision,
             "compact-period" = period,
@@ -133,7 +131,6 @@ pub(crate) async fn run(mode: AutoCompaction, reader: &Reader, proposer: Propose
         match proposer.compact(request).await {
             Ok(()) | Err(Error::Compacted) => {
                 schedule.mark_compacted(now, revision);
-                tracing::info!(revision, "completed auto compaction");
                 tracing::info!(
                     revision,
                     "compact-period" = period,
@@ -143,7 +140,6 @@ pub(crate) async fn run(mode: AutoCompaction, reader: &Reader, proposer: Propose
                 );
             }
             Err(error) => {
-                tracing::warn!(revision, error = error.status().1, "failed auto compaction");
                 tracing::warn!(
                     revision,
                     "compact-period" = period,
