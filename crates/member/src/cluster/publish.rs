@@ -10,11 +10,9 @@ use etched_authentication::NoCredentials;
 use etched_proto::MemberId;
 use etched_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use prost::Message;
-use tokio::sync::watch;
 
 use crate::auth::{exposure, root_user};
 use crate::lifecycle::Transition;
-use crate::state::background::wait_unless_stopped;
 use crate::state::config::Config;
 use crate::state::member::MemberState;
 
@@ -39,20 +37,18 @@ pub fn may_serve_without_quorum(member: &MemberState) -> bool {
 
 /// Proposes this member's attributes, retrying until the proposal succeeds or the server stops. Then creates the root
 /// user if it is missing.
-pub async fn run(member: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
+pub async fn run(member: Arc<MemberState>) {
     let request = attributes(&member.config, member.member_id).encode_to_vec();
     // Wait until an entry from a leader has been applied. A member that served clients before that would later look as
     // if it had been restored.
     while member.repair.history.lock().last() == (0, 0) {
-        if !wait_unless_stopped(member.config.heartbeat_interval / 4, &mut stopped).await {
-            return;
-        }
+        tokio::time::sleep(member.config.heartbeat_interval / 4).await;
     }
     loop {
-        let published = tokio::select! {
-            outcome = member.proposals.submit(NoCredentials, RequestKind::ClusterMemberAttrSet, &request) => outcome,
-            _ = stopped.wait_for(|stop| *stop) => return,
-        };
+        let published = member
+            .proposals
+            .submit(NoCredentials, RequestKind::ClusterMemberAttrSet, &request)
+            .await;
         match published.and_then(|outcome| outcome.result) {
             Ok(_) => break,
             Err(Error::Stopped) => return,
@@ -64,11 +60,8 @@ pub async fn run(member: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
             ),
         }
     }
-    tokio::select! {
-        may_serve = root_user::create(&member) => if !may_serve {
-            return;
-        },
-        _ = stopped.wait_for(|stop| *stop) => return,
+    if !root_user::create(&member).await {
+        return;
     }
     if let Some(reason) = exposure::refusal(&member) {
         return member.fail(&reason);

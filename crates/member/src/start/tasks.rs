@@ -27,31 +27,41 @@ pub fn start<D: Disk>(
 ) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     let member = || Arc::clone(state);
-    if !state.lifecycle.is_published() {
-        tasks.spawn_local(publish::run(member(), stop.clone()));
-    }
     let files = RepairFiles::new(disk, &state.config);
-    tasks.spawn_local(monitor::run(member(), files.clone(), stop.clone()));
-    tasks.spawn_local(compare::run(member(), stop.clone()));
-    tasks.spawn_local(promote::run(member(), stop.clone()));
-    tasks.spawn_local(corruption::run_periodic_checks(member(), stop.clone()));
-    tasks.spawn_local(corruption::run_compact_hash_checks(member(), stop.clone()));
-    tasks.spawn_local(corruption::run_dispute_checks(member(), stop.clone()));
+    if !state.lifecycle.is_published() {
+        spawn(&mut tasks, stop, publish::run(member()));
+    }
+    spawn(&mut tasks, stop, monitor::run(member(), files.clone()));
+    spawn(&mut tasks, stop, compare::run(member()));
+    spawn(&mut tasks, stop, promote::run(member()));
+    spawn(&mut tasks, stop, corruption::run_periodic_checks(member()));
+    spawn(&mut tasks, stop, corruption::run_compact_hash_checks(member()));
+    spawn(&mut tasks, stop, corruption::run_dispute_checks(member()));
     let member = member();
+    spawn(&mut tasks, stop, async move {
+        tokio::join!(
+            first_contact::run(&member),
+            run_jobs(&member),
+            full_member::run(&member, &files)
+        );
+    });
+    tasks
+}
+
+/// Starts `task`, and cancels it when `stop` becomes true.
+fn spawn(
+    tasks: &mut JoinSet<()>,
+    stop: &watch::Receiver<bool>,
+    task: impl Future<Output = ()> + 'static,
+) {
     let mut stop = stop.clone();
     tasks.spawn_local(async move {
         tokio::select! {
-            _ = async {
-                tokio::join!(
-                    first_contact::run(&member),
-                    run_jobs(&member),
-                    full_member::run(&member, &files)
-                )
-            } => {}
+            biased;
             _ = stop.wait_for(|stop| *stop) => {}
+            () = task => {}
         }
     });
-    tasks
 }
 
 /// Runs the background jobs, passing each only the handles that it needs.

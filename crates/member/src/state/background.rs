@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use etched_apply::fatal::Fatal;
 use parking_lot::Mutex;
-use tokio::sync::watch;
 
 use crate::raft::interface::status::RaftStatus;
 use crate::state::clock;
@@ -119,14 +118,6 @@ impl Throttle {
     /// Called when the next slice begins.
     pub(crate) fn begin_slice(&mut self) {
         self.begun = clock::now();
-    }
-}
-
-/// Waits for `interval`. Returns false if the server stops first.
-pub async fn wait_unless_stopped(interval: Duration, stop: &mut watch::Receiver<bool>) -> bool {
-    tokio::select! {
-        () = tokio::time::sleep(interval) => true,
-        _ = stop.wait_for(|stop| *stop) => false,
     }
 }
 

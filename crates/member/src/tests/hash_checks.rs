@@ -36,7 +36,7 @@ impl Running {
     fn compare(&self) {
         let hashes = self.state.repair.hashes.lock();
         self.set_rolling_hashes([hashes.get(hashes.last(), hashes.last()); 2], 1);
-        spawn_local(compare::run(Arc::clone(&self.state), self.stop.subscribe()));
+        spawn_local(compare::run(Arc::clone(&self.state)));
     }
 
     fn set_rolling_hashes(&self, hashes: [RollingHash; 2], nonce: u64) {

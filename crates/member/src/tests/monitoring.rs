@@ -18,11 +18,7 @@ use crate::state::gate::Gate::{AutoJoin, SelfRepair};
 
 impl Running {
     async fn monitor(&self) {
-        spawn_local(monitor::run(
-            Arc::clone(&self.state),
-            self.files.clone(),
-            self.stop.subscribe(),
-        ));
+        spawn_local(monitor::run(Arc::clone(&self.state), self.files.clone()));
         sleep_ms(3000).await;
     }
 

@@ -269,11 +269,11 @@ fn promotion_of_a_member_that_already_promoted_itself_succeeds() {
 #[test]
 fn auto_join_learner_requests_promotion_once_published() {
     for gates in [&[AutoJoin][..], &[]] {
-        with_member(gates, async |Running { state: member, others, stop, .. }| {
+        with_member(gates, async |Running { state: member, others, .. }| {
             member.cluster.write().members.get_mut(&1).unwrap().is_learner = true;
             member.raft.update_is_learner(&member.cluster.read());
             member.lifecycle.unpublish();
-            let task = spawn_local(promote::run(Arc::clone(member), stop.subscribe()));
+            let task = spawn_local(promote::run(Arc::clone(member)));
             sleep_ms(1100).await;
             assert_eq!(others.take_requests(PROMOTE), [0; 0]);
             member.lifecycle.advance(Transition::Published);
@@ -311,11 +311,11 @@ fn status_is_confirmed_only_with_a_quorum() {
 
 #[test]
 fn learner_requests_promotion_from_the_leader_first() {
-    with_member(&[AutoJoin], async |Running { state: member, others, stop, .. }| {
+    with_member(&[AutoJoin], async |Running { state: member, others, .. }| {
         member.cluster.write().members.get_mut(&1).unwrap().is_learner = true;
         member.raft.update_is_learner(&member.cluster.read());
         member.raft.status.leader.store(3, Ordering::Release);
-        spawn_local(promote::run(Arc::clone(member), stop.subscribe()));
+        spawn_local(promote::run(Arc::clone(member)));
         sleep_ms(300).await;
         assert_eq!(others.take_requests(PROMOTE), [3, 2]);
     });

@@ -9,7 +9,6 @@ use etched_audit::Audit;
 use etched_proto::etcdserverpb::AlarmType;
 use etched_sim::SimDisk;
 use serde::Serialize;
-use tokio::sync::watch;
 use tokio::task::LocalSet;
 use tokio::time::sleep;
 
@@ -36,7 +35,6 @@ pub(super) struct Running {
     pub(super) others: FakePeers,
     pub(super) files: RepairFiles<SimDisk>,
     audit: tempfile::NamedTempFile,
-    pub(super) stop: watch::Sender<bool>,
 }
 
 /// Runs `test` with a new member. The member's threads are stepped while it has a quorum.
@@ -95,15 +93,7 @@ pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Sen
                 sleep_ms(50).await;
             }
         });
-        local
-            .run_until(test(&Running {
-                state,
-                others,
-                files,
-                audit,
-                stop: watch::Sender::new(false),
-            }))
-            .await;
+        local.run_until(test(&Running { state, others, files, audit })).await;
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()

@@ -33,7 +33,6 @@ use etched_proto::raftpb::{Message, MessageType};
 use etched_sim::network::{Packet, may_be_duplicated};
 use etched_sim::{Loss, SimDisk};
 use etched_wal::disk::Disk as _;
-use tokio::sync::watch;
 use tokio::task::LocalSet;
 
 use crate::cluster::is_removed;
@@ -135,7 +134,6 @@ pub(crate) struct Running {
     /// Snapshots in flight. Each tuple holds the step at which the transport reports the result, the recipient, and
     /// whether the snapshot arrives.
     pub(crate) snapshots_sent: Vec<(u64, u64, bool)>,
-    _stop: watch::Sender<bool>,
 }
 
 /// Picks the delay of one disk.
@@ -231,11 +229,10 @@ impl Host {
         let mut member = SteppedMember::start(parts)?;
         world.checks().applied(self.id, member.take_journal(), world.now());
         let tasks = LocalSet::new();
-        let stop = watch::Sender::new(false);
         network_thread::enter::enter(&tasks, &state, 0);
         tasks.spawn_local(leases::pulse::run(Arc::clone(&state), 0));
         if !state.lifecycle.is_published() {
-            tasks.spawn_local(publish::run(state, stop.subscribe()));
+            tasks.spawn_local(publish::run(state));
         }
         Ok(Running {
             tasks,
@@ -246,7 +243,6 @@ impl Host {
             waits: Default::default(),
             outbox,
             snapshots_sent: Vec::new(),
-            _stop: stop,
         })
     }
 

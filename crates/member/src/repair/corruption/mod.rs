@@ -12,6 +12,7 @@
 //! dedicated threads, at low priority unless a peer is waiting for the result. This module never modifies the store
 //! directly: it raises an alarm through a raft entry.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,7 @@ use etched_datadir::error::StartError;
 use etched_metrics::Metrics;
 use etched_mvcc::{CurrentHash, Reader};
 use etched_proto::etcdserverpb::AlarmType;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
 use crate::raft::interface::event::Event;
 use crate::state::clock;
@@ -112,91 +113,72 @@ pub async fn initial_check(state: &MemberState) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Runs a check every `--corrupt-check-time`, until the server stops.
-pub async fn run_periodic_checks(member: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
+/// Runs a check every `--corrupt-check-time`.
+pub async fn run_periodic_checks(member: Arc<MemberState>) {
     let interval = member.config.corrupt_check_time;
     if interval.is_zero() {
         return;
     }
     let local_id = format!("{:x}", member.member_id);
     tracing::info!("local-member-id" = local_id, ?interval, "enabled corruption checking");
-    while crate::state::background::wait_unless_stopped(interval, &mut stop).await {
-        if !member.raft.is_leader() {
-            continue;
+    loop {
+        tokio::time::sleep(interval).await;
+        if member.raft.is_leader() && check_and_report(&member).await.is_break() {
+            return;
         }
-        let checked = tokio::select! {
-            checked = check(&member) => checked,
-            _ = stop.wait_for(|stop| *stop) => return,
-        };
-        match checked {
-            Ok(()) | Err(CheckError::Stopping) => {}
-            Err(CheckError::Temporary(reason)) => {
-                tracing::warn!(error = reason, "failed to check hash KV");
+    }
+}
+
+/// Runs a check whenever apply rejects an entry that an older etcd member may have applied.
+pub async fn run_dispute_checks(member: Arc<MemberState>) {
+    while member.config.has(Gate::SelfRepair) {
+        member.repair.disputed.notified().await;
+        member.lifecycle.published().await;
+        // The second check covers members that had not yet applied the entry at the first check.
+        for pause in [member.config.election_timeout, DISPUTE_RECHECK_DELAY] {
+            tokio::time::sleep(pause).await;
+            if member.cluster.members().len() == 1
+                || member.cluster.read().has_alarm(AlarmType::Corrupt)
+            {
+                break;
             }
-            // Stop the member, because further responses from this database file could be wrong. Stopping loses no
-            // acknowledged write: either the WAL contains it, or the damage has already destroyed it.
-            Err(CheckError::Unreadable(reason)) => {
-                return member.raft.inbox.push(Event::unreadable(reason));
+            tracing::info!(
+                "comparing hashes, because an older etcd may have applied a refused entry"
+            );
+            if check_and_report(&member).await.is_break() {
+                return;
             }
         }
     }
 }
 
-/// Runs a check whenever apply rejects an entry that an older etcd member may have applied. Returns when the server
-/// stops.
-pub async fn run_dispute_checks(member: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
-    let checks = async {
-        loop {
-            member.repair.disputed.notified().await;
-            member.lifecycle.published().await;
-            // The second check covers members that had not yet applied the entry at the first check.
-            for pause in [member.config.election_timeout, DISPUTE_RECHECK_DELAY] {
-                tokio::time::sleep(pause).await;
-                if member.cluster.members().len() == 1
-                    || member.cluster.read().has_alarm(AlarmType::Corrupt)
-                {
-                    break;
-                }
-                tracing::info!(
-                    "comparing hashes, because an older etcd may have applied a refused entry"
-                );
-                match check(&member).await {
-                    Ok(()) | Err(CheckError::Stopping) => {}
-                    Err(CheckError::Temporary(reason)) => {
-                        tracing::warn!(error = reason, "failed to check hash KV");
-                    }
-                    Err(CheckError::Unreadable(reason)) => {
-                        return member.raft.send(Event::unreadable(reason));
-                    }
-                }
-            }
+/// Runs one check. Breaks if that has stopped the member.
+async fn check_and_report(member: &Arc<MemberState>) -> ControlFlow<()> {
+    match check(member).await {
+        Ok(()) | Err(CheckError::Stopping) => {}
+        Err(CheckError::Temporary(reason)) => {
+            tracing::warn!(error = reason, "failed to check hash KV");
         }
-    };
-    tokio::select! {
-        biased;
-        _ = stop.wait_for(|stop| *stop) => {}
-        () = checks, if member.config.has(Gate::SelfRepair) => {}
+        // Stop the member, because further responses from this database file could be wrong. Stopping loses no
+        // acknowledged write: either the WAL contains it, or the damage has already destroyed it.
+        Err(CheckError::Unreadable(reason)) => {
+            member.raft.send(Event::unreadable(reason));
+            return ControlFlow::Break(());
+        }
     }
+    ControlFlow::Continue(())
 }
 
-/// Compares the hashes of compactions every `--compact-hash-check-time`, until the server stops.
-pub async fn run_compact_hash_checks(member: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
+/// Compares the hashes of compactions every `--compact-hash-check-time`.
+pub async fn run_compact_hash_checks(member: Arc<MemberState>) {
     if !member.config.has(Gate::CompactHashCheck) {
         return;
     }
     let mut progress = CompactionProgress::default();
-    while crate::state::background::wait_unless_stopped(
-        member.config.compact_hash_check_time,
-        &mut stop,
-    )
-    .await
-    {
-        if !member.raft.is_leader() {
-            continue;
-        }
-        tokio::select! {
-            () = check_compactions(&member, &mut progress) => {}
-            _ = stop.wait_for(|stop| *stop) => return,
+    loop {
+        tokio::time::sleep(member.config.compact_hash_check_time).await;
+        if member.raft.is_leader() {
+            check_compactions(&member, &mut progress).await;
         }
     }
 }
@@ -394,8 +376,7 @@ mod tests {
         }
         disk.put(DB.as_ref(), &bytes).expect("the disk works");
         testing::with_member(parts, async |state, mut end| {
-            let (_stop, stopped) = watch::channel(false);
-            run_periodic_checks(Arc::clone(&state), stopped).await;
+            run_periodic_checks(Arc::clone(&state)).await;
             end.wait_for(|ended| *ended).await.expect("the raft thread signals its exit");
             // Inspect the recorded damage, because computing another hash would race with the shutdown.
             let damage = state.store.storage.damage();

@@ -95,7 +95,7 @@ async fn hash_in_background<T: Send + 'static>(
 }
 
 /// Runs the comparisons until the member stops.
-pub(crate) async fn run(member: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(member: Arc<MemberState>) {
     if !member.config.has(Gate::SelfRepair) {
         return;
     }
@@ -107,10 +107,7 @@ pub(crate) async fn run(member: Arc<MemberState>, mut stop: watch::Receiver<bool
         agreed: RefCell::default(),
         stray_leases: RefCell::default(),
     };
-    tokio::select! {
-        _ = async { tokio::join!(comparison.run_entry_comparisons(), comparison.run_store_comparisons()) } => {}
-        _ = stop.wait_for(|stop| *stop) => {}
-    }
+    tokio::join!(comparison.run_entry_comparisons(), comparison.run_store_comparisons());
 }
 
 /// The state shared by the entry comparisons and the store comparisons.

@@ -9,7 +9,7 @@ use etched_apply::error::Error;
 use etched_apply::fatal::Fatal;
 use etched_proto::MemberId;
 use etched_wal::disk::Disk;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 
 use crate::peers::links::PeerHandles;
@@ -30,22 +30,12 @@ const INTERVAL: Duration = Duration::from_millis(400);
 const LEARN_BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// Runs until the member stops.
-pub(crate) async fn run<D: Disk>(
-    member: Arc<MemberState>,
-    files: RepairFiles<D>,
-    mut stop: watch::Receiver<bool>,
-) {
-    let work = async {
-        tokio::join!(
-            maintain_peers_file(&member, &files),
-            watch_histories(&member),
-            learn_origin(&member)
-        )
-    };
-    tokio::select! {
-        _ = work => {}
-        _ = stop.wait_for(|stop| *stop) => {}
-    }
+pub(crate) async fn run<D: Disk>(member: Arc<MemberState>, files: RepairFiles<D>) {
+    tokio::join!(
+        maintain_peers_file(&member, &files),
+        watch_histories(&member),
+        learn_origin(&member)
+    );
 }
 
 /// Keeps the `peers` file up to date. Also stops the member if any reader has found damage, because redb then fails

@@ -13,7 +13,6 @@ use etched_apply::error::Error;
 use etched_cluster::member::Member;
 use etched_proto::etcdserverpb as pb;
 use http::HeaderValue;
-use tokio::sync::watch;
 
 use super::{join, sender};
 use crate::cluster::leader;
@@ -21,7 +20,6 @@ use crate::cluster::member_changes;
 use crate::peers::links::PeerHandles;
 use crate::repair::evidence::protocol::{self, ClusterView, PROMOTE, Status};
 use crate::repair::evidence::refusal::Refusal;
-use crate::state::background::wait_unless_stopped;
 use crate::state::cluster::SharedCluster;
 use crate::state::config::Config;
 use crate::state::gate::Gate;
@@ -90,11 +88,12 @@ async fn fetch_view(
 }
 
 /// If the local member is a learner, requests its promotion as soon as it has caught up.
-pub(crate) async fn run(state: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(state: Arc<MemberState>) {
     let caller = state.identity.as_caller();
     let mut backoff = BACKOFF_MIN;
     let timeout = state.config.request_timeout();
-    while state.config.has(Gate::AutoJoin) && wait_unless_stopped(backoff, &mut stop).await {
+    while state.config.has(Gate::AutoJoin) {
+        tokio::time::sleep(backoff).await;
         if !state.lifecycle.is_published()
             || state.reads.wait_for_linearizable_read().await.is_err()
         {
