@@ -1,5 +1,8 @@
-//! Runs work on background threads. While requests are changing the store, the work is throttled by pausing between its
-//! slices.
+//! Starts a member's threads: [`spawn_permanent`] those that last for the whole run, and [`Threads`] those of one-off
+//! jobs. While requests are changing the store, a job is throttled by pausing between its slices.
+//!
+//! Other code starts a thread itself only if it also joins that thread, or if shutdown must not wait for the thread.
+//! The latter holds for the log's spill file and for a snapshot that a client downloads. Neither changes a named file.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -9,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use etched_apply::fatal::Fatal;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 use crate::raft::interface::status::RaftStatus;
 use crate::state::clock;
@@ -74,6 +78,17 @@ impl Threads {
         running.threads.retain(|thread| !thread.is_finished());
         running.threads.push(std::thread::Builder::new().name(name.to_owned()).spawn(work)?);
         Ok(())
+    }
+
+    /// Like [`Self::spawn`], and returns the receiver of the result. The work continues if the receiver is dropped.
+    pub(crate) fn run<T: Send + 'static>(
+        &self,
+        name: &str,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> io::Result<oneshot::Receiver<T>> {
+        let (sender, result) = oneshot::channel();
+        self.spawn(name, move || drop(sender.send(work())))?;
+        Ok(result)
     }
 
     /// Joins all threads, and logs any panics. Call this after signalling the member to stop.

@@ -20,7 +20,6 @@ use etched_datadir::error::StartError;
 use etched_metrics::Metrics;
 use etched_mvcc::{CurrentHash, Reader};
 use etched_proto::etcdserverpb::AlarmType;
-use tokio::sync::oneshot;
 
 use crate::raft::interface::event::Event;
 use crate::state::clock;
@@ -259,15 +258,13 @@ async fn check(member: &Arc<MemberState>) -> Result<(), CheckError> {
 
 /// Computes the hash on a dedicated low-priority thread, because hashing can take a long time.
 async fn hash_on_thread(state: &Arc<MemberState>) -> Result<CurrentHash, CheckError> {
-    let (done, hash) = oneshot::channel();
     let member = Arc::clone(state);
     let work = move || {
         etched_system::lower_priority();
-        // The receiver may be gone.
-        let _ = done.send(hash_now(&member.store, &member.reader, &member.metrics));
+        hash_now(&member.store, &member.reader, &member.metrics)
     };
-    let spawned = state.lifecycle.threads.spawn("corrupt-check", work);
-    spawned.map_err(|error| CheckError::Temporary(error.to_string()))?;
+    let spawned = state.lifecycle.threads.run("corrupt-check", work);
+    let hash = spawned.map_err(|error| CheckError::Temporary(error.to_string()))?;
     hash.await.map_err(|error| CheckError::Temporary(error.to_string()))?
 }
 

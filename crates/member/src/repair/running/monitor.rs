@@ -64,14 +64,10 @@ async fn maintain_peers_file<D: Disk>(member: &MemberState, files: &RepairFiles<
             && saved.as_ref() != Some(&peers)
         {
             let files = files.clone();
-            let (done, written) = oneshot::channel();
             saved = Some(peers.clone());
-            writing = Some(written);
             // A failed write is ignored. Without the file, a repair queries the members in `--initial-cluster`.
-            let _ = member
-                .lifecycle
-                .threads
-                .spawn("peers-file", move || drop((files.set_peers(&peers), done)));
+            let write = move || drop(files.set_peers(&peers));
+            writing = member.lifecycle.threads.run("peers-file", write).ok();
         }
         let _ =
             timeout_at(member.lifecycle.job_ticker().next_tick(), member.repair.changed.notified())

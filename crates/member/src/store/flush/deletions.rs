@@ -14,7 +14,7 @@ use etched_apply::error::Error;
 use etched_lease::Lessor;
 use etched_proto::etcdserverpb::DeleteRangeRequest;
 use etched_storage::Margin;
-use tokio::sync::{OwnedMutexGuard, oneshot};
+use tokio::sync::OwnedMutexGuard;
 
 use crate::network_thread::deadlines::with_deadline;
 use crate::state::space::Space;
@@ -128,13 +128,11 @@ impl Space {
             self.store.flush.commit_now().await.map_err(|_| Error::Stopped)?;
             let storage = Arc::clone(&self.store.storage);
             let reader = self.reader.clone();
-            let (sender, fits) = oneshot::channel();
             let work = move || {
                 let bytes = etched_storage::COMMIT_BYTES + reader.memory_bytes() as u64 + bytes();
-                // The client may have canceled the request.
-                let _ = sender.send(storage.has_space_for(bytes, Margin::Deletions));
+                storage.has_space_for(bytes, Margin::Deletions)
             };
-            self.lifecycle.threads.spawn("measure", work).map_err(|_| Error::Stopped)?;
+            let fits = self.lifecycle.threads.run("measure", work).map_err(|_| Error::Stopped)?;
             match fits.await {
                 Ok(Ok(true)) => Ok(guard),
                 Ok(Ok(false)) => Err(Error::NoSpace),

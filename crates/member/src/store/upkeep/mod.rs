@@ -33,7 +33,5 @@ async fn on_thread<H: Clone + Send + 'static, T: Send + 'static>(
     work: impl FnOnce(&H) -> T + Send + 'static,
 ) -> Option<T> {
     let handle = handle.clone();
-    let (sender, result) = tokio::sync::oneshot::channel();
-    threads.spawn("upkeep", move || drop(sender.send(work(&handle)))).ok()?;
-    result.await.ok()
+    threads.run("upkeep", move || work(&handle)).ok()?.await.ok()
 }
