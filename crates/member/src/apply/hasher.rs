@@ -97,10 +97,8 @@ impl Hasher {
         }
         let member_id = change.node_id;
         let replaced = serde_json::from_slice(&change.context).ok();
-        let peer_urls =
-            cluster.read().members.get(&member_id).map(|member| member.peer_urls.clone());
-        let removal =
-            Removal { index, member_id, peer_urls: peer_urls.unwrap_or_default(), replaced };
+        let peer_urls = cluster.peer_urls(member_id).unwrap_or_default();
+        let removal = Removal { index, member_id, peer_urls, replaced };
         repair.forks.forget(member_id);
         repair.removals.lock().add(removal);
         repair.changed.notify_one();

@@ -23,10 +23,6 @@ pub fn flags(member: &MemberState) -> impl Iterator<Item = &'static str> {
     checks.into_iter().filter_map(|(flag, applies)| applies.then_some(flag))
 }
 
-fn stored_peer_urls(cluster: &SharedCluster, member_id: MemberId) -> Option<Vec<String>> {
-    cluster.read().member(member_id).map(|member| member.peer_urls.clone())
-}
-
 /// Returns the peer URLs that the cluster stores for this member, if they differ from the configured ones.
 pub fn other_stored_peer_urls(
     config: &Config,
@@ -34,7 +30,7 @@ pub fn other_stored_peer_urls(
     member_id: MemberId,
 ) -> Option<Vec<String>> {
     let configured = &config.advertise_peer_urls;
-    let stored = stored_peer_urls(cluster, member_id)?;
+    let stored = cluster.peer_urls(member_id.get())?;
     let is_same =
         configured.len() == stored.len() && configured.iter().all(|url| stored.contains(url));
     (!is_same && *configured != Config::default().advertise_peer_urls).then_some(stored)
@@ -52,7 +48,7 @@ pub fn is_separate_cluster(member: &MemberState) -> bool {
 /// Returns this member's peer URLs if it listens only on loopback and none of the URLs is a loopback address.
 pub fn unserved_peer_urls(member: &MemberState) -> Option<Vec<String>> {
     let config = &member.config;
-    let (urls, members) = match stored_peer_urls(&member.cluster, member.member_id) {
+    let (urls, members) = match member.cluster.peer_urls(member.member_id.get()) {
         Some(urls) => (urls, member.cluster.read().members.len()),
         None => (config.advertise_peer_urls.clone(), config.initial_cluster.len()),
     };

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use etched_cluster::member::Member;
 use etched_cluster::state::Cluster;
+use etched_proto::MemberId;
 use etched_proto::etcdserverpb::AlarmType;
 use parking_lot::RwLock;
 
@@ -30,6 +31,17 @@ impl SharedCluster {
     /// Returns all members, sorted by id.
     pub fn members(&self) -> Vec<Member> {
         self.read().members.values().cloned().collect()
+    }
+
+    /// Returns the peer URLs of the member `id`, if it is a member.
+    pub(crate) fn peer_urls(&self, id: u64) -> Option<Vec<String>> {
+        self.read().members.get(&id).map(|member| member.peer_urls.clone())
+    }
+
+    /// Returns the peer URLs of each member other than `own`.
+    pub(crate) fn other_peer_urls(&self, own: MemberId) -> Vec<Vec<String>> {
+        let others = self.members().into_iter().filter(|member| !member.has_id(own));
+        others.map(|member| member.peer_urls).collect()
     }
 
     /// Returns the version of the data format, which etcd calls the storage version.

@@ -53,6 +53,13 @@ pub struct PeersFile {
     pub promotes_itself: bool,
 }
 
+impl PeersFile {
+    /// The member that has written the file.
+    pub(crate) fn own(&self) -> Option<&Member> {
+        self.members.iter().find(|member| member.id == self.member_id)
+    }
+}
+
 /// A completed repair.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastRepair {

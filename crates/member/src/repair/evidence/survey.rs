@@ -70,12 +70,14 @@ impl Survey {
             .filter(move |view| view.cluster_id == own.cluster_id && !view.contradicts(history))
     }
 
-    /// Returns the URLs of the peers that have the same cluster id but a different history.
+    /// Returns the views of the peers that have the same cluster id as member `own`, but a different history.
+    fn forked(&self, own: Caller, history: &LogHistory) -> impl Iterator<Item = &ClusterView> {
+        self.views()
+            .filter(move |view| view.cluster_id == own.cluster_id && view.contradicts(history))
+    }
+
     pub(crate) fn forked_peer_urls(&self, own: Caller, history: &LogHistory) -> Vec<String> {
-        let forked = self
-            .views()
-            .filter(|view| view.cluster_id == own.cluster_id && view.contradicts(history));
-        forked.map(|view| view.peer_urls().join(",")).collect()
+        self.forked(own, history).map(|view| view.peer_urls().join(",")).collect()
     }
 
     /// Returns whether a cluster with a different history is active and expects a member at `urls`. A peer that runs
@@ -86,10 +88,8 @@ impl Survey {
         urls: &[String],
         history: &LogHistory,
     ) -> bool {
-        self.views().any(|view| {
-            view.cluster_id == own.cluster_id
-                && view.contradicts(history)
-                && (view.has_leader || view.history.is_none())
+        self.forked(own, history).any(|view| {
+            (view.has_leader || view.history.is_none())
                 && find_by_urls(&view.members, urls).is_some()
         })
     }
@@ -102,10 +102,7 @@ impl Survey {
         urls: &[String],
         history: &LogHistory,
     ) -> bool {
-        let forked = || {
-            self.views()
-                .filter(|view| view.cluster_id == own.cluster_id && view.contradicts(history))
-        };
+        let forked = || self.forked(own, history);
         forked().filter(|view| find_by_urls(&view.members, urls).is_some()).any(|view| {
             let voters = || view.members.iter().filter(|member| !member.is_learner);
             let running =

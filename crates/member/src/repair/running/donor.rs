@@ -78,7 +78,7 @@ pub(super) async fn send(
 
 async fn check_sender(state: &MemberState, request: &StoreRequest) -> Result<(), Refusal> {
     let id = request.caller.member_id;
-    let urls = state.cluster.read().members.get(&id).map(|member| member.peer_urls.clone());
+    let urls = state.cluster.peer_urls(id);
     let urls = urls.filter(|_| id != state.member_id.get()).ok_or(Refusal::NoMember(id))?;
     if sender::check_ticket(state, &urls, request.ticket).await?.damage.is_none() {
         return Err(Refusal::OtherProcess(urls.join(",")));

@@ -44,8 +44,7 @@ async fn check_sender(member: &MemberState, message: Message) {
 
 /// Returns whether the peer `id` lists the local member with client URLs, or `None` if it does not respond.
 async fn has_run_before(member: &MemberState, id: u64) -> Option<bool> {
-    let stored = member.cluster.read().members.get(&id).map(|peer| peer.peer_urls.clone());
-    let mut urls = stored.unwrap_or_default();
+    let mut urls = member.cluster.peer_urls(id).unwrap_or_default();
     for url in member.repair.first_contact.urls(id) {
         if !urls.contains(&url) {
             urls.push(url);

@@ -40,10 +40,7 @@ pub(crate) async fn run<D: Disk>(member: &MemberState, files: &RepairFiles<D>) {
             free_bytes = free_bytes.min(free_now);
             let usable_bytes = free_now.saturating_add(member.store.measured_sizes().total_bytes);
             let members = member.cluster.members();
-            let peer_urls = monitor::remote_peer_urls(&member.cluster, member.member_id);
-            let survey =
-                monitor::survey_peers(&member.config, &member.peers, member.cluster_id, &peer_urls)
-                    .await;
+            let survey = monitor::survey_members(member).await;
             let full_disk =
                 FullDisk { own: member.identity.as_caller(), members, free_bytes, usable_bytes };
             let can_leave = survey.can_spare(&full_disk);

@@ -7,19 +7,15 @@ use std::time::Duration;
 
 use etched_apply::error::Error;
 use etched_apply::fatal::Fatal;
-use etched_proto::MemberId;
 use etched_wal::disk::Disk;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 
-use crate::peers::links::PeerHandles;
 use crate::repair::evidence::damage::DataFault;
 use crate::repair::evidence::files::{PeersFile, RepairFiles};
 use crate::repair::evidence::history::{EMPTY_ORIGIN, LogHistory, UNRECORDED_ORIGIN};
 use crate::repair::evidence::protocol::StatusRequest;
 use crate::repair::evidence::survey::Survey;
-use crate::state::cluster::SharedCluster;
-use crate::state::config::Config;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
@@ -102,7 +98,7 @@ async fn watch_histories(member: &MemberState) {
             others.clear();
         }
         if member.raft.leader().is_none() || !member.lifecycle.is_published() {
-            others.extend(remote_peer_urls(&member.cluster, member.member_id));
+            others.extend(member.cluster.other_peer_urls(member.member_id));
         }
         if others.is_empty() {
             sleep_until(member.lifecycle.job_ticker().last_tick_within(config.election_timeout))
@@ -110,15 +106,13 @@ async fn watch_histories(member: &MemberState) {
             continue;
         }
         let history_before = member.identity.history();
-        let survey = survey_peers(&member.config, &member.peers, member.cluster_id, &others).await;
+        let survey = survey_at(member, &others).await;
         // Check the local history from both before and after the survey, because a restored member can receive its
         // first entry at any moment.
         let own = member.identity.as_caller();
         let history = member.identity.history();
-        let urls =
-            member.cluster.read().members.get(&own.member_id).map(|own| own.peer_urls.clone());
-        let has_active_fork =
-            |history| survey.has_active_fork(own, urls.as_deref().unwrap_or(&[]), history);
+        let urls = member.cluster.peer_urls(own.member_id).unwrap_or_default();
+        let has_active_fork = |history| survey.has_active_fork(own, &urls, history);
         if has_active_fork(&history_before) && has_active_fork(&history) {
             tracing::error!(
                 "this member stops serving, because a cluster with another history runs at its peers' addresses"
@@ -157,8 +151,7 @@ async fn learn_origin(member: &MemberState) {
 /// Fails if the local member has no quorum, because it may then not belong to the peers' cluster.
 pub(super) async fn learn_from_peers(member: &MemberState) -> Result<(), Error> {
     member.reads.wait_for_linearizable_read().await?;
-    let others = remote_peer_urls(&member.cluster, member.member_id);
-    let survey = survey_peers(&member.config, &member.peers, member.cluster_id, &others).await;
+    let survey = survey_members(member).await;
     let own = member.identity.history();
     let mut without_origin = 0;
     for view in
@@ -174,25 +167,20 @@ pub(super) async fn learn_from_peers(member: &MemberState) -> Result<(), Error> 
             without_origin += usize::from(other.origin.is_none());
         }
     }
-    if without_origin == others.len() {
+    if without_origin == survey.0.len() {
         member.repair.history.lock().origin.get_or_insert(UNRECORDED_ORIGIN);
     }
     member.repair.changed.notify_one();
     Ok(())
 }
 
-pub(crate) fn remote_peer_urls(cluster: &SharedCluster, member_id: MemberId) -> Vec<Vec<String>> {
-    let others = cluster.members().into_iter().filter(|member| !member.has_id(member_id));
-    others.map(|member| member.peer_urls).collect()
+/// Queries the status of all other members.
+pub(crate) async fn survey_members(member: &MemberState) -> Survey {
+    survey_at(member, &member.cluster.other_peer_urls(member.member_id)).await
 }
 
-pub(crate) async fn survey_peers(
-    config: &Config,
-    peers: &PeerHandles,
-    cluster_id: u64,
-    others: &[Vec<String>],
-) -> Survey {
-    let timeout = 2 * config.election_timeout;
-    Survey::collect(&peers.client, Some(cluster_id), others, &StatusRequest::default(), timeout)
-        .await
+async fn survey_at(member: &MemberState, others: &[Vec<String>]) -> Survey {
+    let request = StatusRequest::default();
+    let timeout = 2 * member.config.election_timeout;
+    Survey::collect(&member.peers.client, Some(member.cluster_id), others, &request, timeout).await
 }

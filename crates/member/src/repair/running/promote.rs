@@ -17,11 +17,8 @@ use http::HeaderValue;
 use super::{join, sender};
 use crate::cluster::leader;
 use crate::cluster::member_changes;
-use crate::peers::links::PeerHandles;
 use crate::repair::evidence::protocol::{self, ClusterView, PROMOTE, Status};
 use crate::repair::evidence::refusal::Refusal;
-use crate::state::cluster::SharedCluster;
-use crate::state::config::Config;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
@@ -41,9 +38,7 @@ pub async fn for_client(
     let promoted = promote_via_leader(member, id, token).await;
     if promoted == Err(Error::MemberNotLearner)
         && member.config.has(Gate::AutoJoin)
-        && fetch_view(&member.config, &member.cluster, &member.peers, id)
-            .await
-            .is_ok_and(|view| view.promotes_itself)
+        && fetch_view(member, id).await.is_ok_and(|view| view.promotes_itself)
     {
         member.reads.wait_for_linearizable_read().await?;
         return Ok(member.cluster.members());
@@ -54,7 +49,7 @@ pub async fn for_client(
 /// Promotes a learner without authentication. Anyone can send this request, so the learner must confirm that it wants
 /// to be promoted.
 pub(super) async fn for_learner(member: &MemberState, id: u64) -> Result<(), Refusal> {
-    if !fetch_view(&member.config, &member.cluster, &member.peers, id).await?.admits {
+    if !fetch_view(member, id).await?.admits {
         return Err(Error::PermissionDenied.into());
     }
     promote_via_leader(member, id, None).await?;
@@ -73,15 +68,9 @@ async fn promote_via_leader(
     }
 }
 
-async fn fetch_view(
-    config: &Config,
-    cluster: &SharedCluster,
-    peers: &PeerHandles,
-    id: u64,
-) -> Result<ClusterView, Refusal> {
-    let urls = cluster.read().members.get(&id).map(|member| member.peer_urls.clone());
-    let urls = urls.ok_or(Refusal::NoMember(id))?;
-    match sender::fetch_status(config, peers, &urls).await? {
+async fn fetch_view(member: &MemberState, id: u64) -> Result<ClusterView, Refusal> {
+    let urls = member.cluster.peer_urls(id).ok_or(Refusal::NoMember(id))?;
+    match sender::fetch_status(member, &urls).await? {
         Status::Running(view) if view.member_id == id => Ok(view),
         _ => Err(Refusal::OtherProcess(urls.join(","))),
     }

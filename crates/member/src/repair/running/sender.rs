@@ -1,21 +1,15 @@
 //! Verifies the sender of a store or join request by calling back its peer URL.
 
-use crate::peers::links::PeerHandles;
 use crate::repair::evidence::protocol::{self, STATUS, Standby, Status, StatusRequest};
 use crate::repair::evidence::refusal::Refusal;
 use crate::repair::evidence::ticket::Ticket;
-use crate::state::config::Config;
 use crate::state::member::MemberState;
 
 /// The status of the process at one of these URLs.
-pub(super) async fn fetch_status(
-    config: &Config,
-    peers: &PeerHandles,
-    urls: &[String],
-) -> Result<Status, Refusal> {
+pub(super) async fn fetch_status(member: &MemberState, urls: &[String]) -> Result<Status, Refusal> {
     let request = StatusRequest::default();
-    let timeout = config.request_timeout();
-    let status = protocol::call(&peers.client, urls, STATUS, &request, timeout).await;
+    let timeout = member.config.request_timeout();
+    let status = protocol::call(&member.peers.client, urls, STATUS, &request, timeout).await;
     status.map_err(|error| Refusal::Unreachable { url: urls.join(","), reason: error.to_string() })
 }
 
@@ -26,10 +20,9 @@ pub(super) async fn check_ticket(
     ticket: Option<Ticket>,
 ) -> Result<Standby, Refusal> {
     let ticket = ticket.ok_or(Refusal::NoTicket)?;
-    let local_urls =
-        member.cluster.read().member(member.member_id).map(|local| local.peer_urls.clone());
+    let local_urls = member.cluster.peer_urls(member.member_id.get());
     let digest = ticket.digest(&local_urls.unwrap_or_default());
-    match fetch_status(&member.config, &member.peers, urls).await? {
+    match fetch_status(member, urls).await? {
         Status::Standby(standby) if standby.digest == digest => Ok(standby),
         _ => Err(Refusal::OtherProcess(urls.join(","))),
     }

@@ -247,16 +247,9 @@ pub fn can_enter_standby<D: Disk>(
 /// Called when the member has just learned of its removal. Returns whether it was replaced automatically while its
 /// volume was missing, in which case it rejoins the cluster.
 pub(crate) async fn was_replaced(member: &MemberState) -> bool {
-    let local_urls =
-        member.cluster.read().member(member.member_id).map(|local| local.peer_urls.clone());
+    let local_urls = member.cluster.peer_urls(member.member_id.get());
     let Some(urls) = local_urls.filter(|_| member.config.has(Gate::AutoJoin)) else { return false };
-    let survey = monitor::survey_peers(
-        &member.config,
-        &member.peers,
-        member.cluster_id,
-        &monitor::remote_peer_urls(&member.cluster, member.member_id),
-    )
-    .await;
+    let survey = monitor::survey_members(member).await;
     survey.has_replaced(member.identity.as_caller(), &urls, &member.identity.history())
 }
 
@@ -268,15 +261,9 @@ pub(crate) async fn was_replaced(member: &MemberState) -> bool {
 pub(crate) async fn refuse_foreign_removal(member: &MemberState) -> Result<(), StartError> {
     let id = member.member_id;
     let history = member.identity.history();
-    let local_urls = member.cluster.read().member(id).map(|local| local.peer_urls.clone());
+    let local_urls = member.cluster.peer_urls(id.get());
     let Some(urls) = local_urls.filter(|_| history.began_with_restore()) else { return Ok(()) };
-    let survey = monitor::survey_peers(
-        &member.config,
-        &member.peers,
-        member.cluster_id,
-        &monitor::remote_peer_urls(&member.cluster, member.member_id),
-    )
-    .await;
+    let survey = monitor::survey_members(member).await;
     if !survey.may_be_foreign_removal(member.identity.as_caller(), &urls, &history) {
         if history.is_unused() {
             tracing::warn!(

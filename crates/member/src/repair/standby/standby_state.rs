@@ -271,10 +271,7 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
 
     /// Returns the peer URLs that the cluster has for this member. A member with data ignores the URLs in its flags.
     pub(super) fn own_urls(&self) -> &[String] {
-        let own = self
-            .saved
-            .as_ref()
-            .and_then(|saved| saved.members.iter().find(|member| member.id == saved.member_id));
+        let own = self.saved.as_ref().and_then(PeersFile::own);
         own.map_or(&self.config.advertise_peer_urls, |own| &own.peer_urls)
     }
 
@@ -293,8 +290,7 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
 /// Returns all URLs under which peers may know this member.
 fn known_urls(config: &Config, saved: Option<&PeersFile>) -> Vec<String> {
     let configured = config.first_members().into_iter().find(|member| member.name == config.name);
-    let saved =
-        saved.and_then(|saved| saved.members.iter().find(|member| member.id == saved.member_id));
+    let saved = saved.and_then(PeersFile::own);
     let mut urls = config.advertise_peer_urls.clone();
     urls.extend(configured.into_iter().flat_map(|own| own.peer_urls));
     urls.extend(saved.into_iter().flat_map(|own| own.peer_urls.clone()));
