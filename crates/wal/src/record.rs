@@ -26,6 +26,28 @@ pub(crate) const STATE: u64 = 3;
 pub(crate) const CRC: u64 = 4;
 pub(crate) const SNAPSHOT: u64 = 5;
 
+/// The protobuf tags of `walpb.Record`. A tag is the field number times 8, plus 2 for a field with a length.
+mod record_tag {
+    pub(super) const TYPE: u8 = 0x08;
+    pub(super) const CRC: u8 = 0x10;
+    pub(super) const DATA: u8 = 0x1a;
+}
+
+/// The tags of `raftpb.Entry`.
+mod entry_tag {
+    pub(super) const TYPE: u8 = 0x08;
+    pub(super) const TERM: u8 = 0x10;
+    pub(super) const INDEX: u8 = 0x18;
+    pub(super) const DATA: u8 = 0x22;
+}
+
+/// The tags of `raftpb.HardState`.
+mod state_tag {
+    pub(super) const TERM: u8 = 0x08;
+    pub(super) const VOTE: u8 = 0x10;
+    pub(super) const COMMIT: u8 = 0x18;
+}
+
 /// Size of the frame header, which precedes the record.
 pub(crate) const HEADER_BYTES: usize = 8;
 
@@ -43,12 +65,12 @@ impl Encoder {
     pub(crate) fn entry(&mut self, entry: &Entry) {
         let mut head = StackBuf::default();
         if entry.kind != EntryKind::Normal {
-            head.field(0x08, entry.kind as u64);
+            head.field(entry_tag::TYPE, entry.kind as u64);
         }
-        head.field(0x10, entry.term);
-        head.field(0x18, entry.index);
+        head.field(entry_tag::TERM, entry.term);
+        head.field(entry_tag::INDEX, entry.index);
         if !entry.data.is_empty() {
-            head.field(0x22, entry.data.len() as u64);
+            head.field(entry_tag::DATA, entry.data.len() as u64);
         }
         self.record(ENTRY, head.bytes(), &entry.data);
     }
@@ -56,9 +78,9 @@ impl Encoder {
     /// Appends a hard state. All fields are encoded, even if they are zero.
     pub(crate) fn state(&mut self, state: &HardState) {
         let mut head = StackBuf::default();
-        head.field(0x08, state.term);
-        head.field(0x10, state.vote);
-        head.field(0x18, state.commit);
+        head.field(state_tag::TERM, state.term);
+        head.field(state_tag::VOTE, state.vote);
+        head.field(state_tag::COMMIT, state.commit);
         self.record(STATE, head.bytes(), &[]);
     }
 
@@ -74,8 +96,8 @@ impl Encoder {
     /// Appends the header records that begin every segment.
     pub(crate) fn segment_head(&mut self, metadata: &[u8]) {
         let mut head = StackBuf::default();
-        head.field(0x08, CRC);
-        head.field(0x10, u64::from(self.crc));
+        head.field(record_tag::TYPE, CRC);
+        head.field(record_tag::CRC, u64::from(self.crc));
         self.frame(head.bytes(), &[], &[]);
         self.record(METADATA, metadata, &[]);
     }
@@ -87,9 +109,9 @@ impl Encoder {
             self.crc = crc32c::crc32c_append(self.crc, body);
         }
         let mut envelope = StackBuf::default();
-        envelope.field(0x08, kind);
-        envelope.field(0x10, u64::from(self.crc));
-        envelope.field(0x1a, (head.len() + body.len()) as u64);
+        envelope.field(record_tag::TYPE, kind);
+        envelope.field(record_tag::CRC, u64::from(self.crc));
+        envelope.field(record_tag::DATA, (head.len() + body.len()) as u64);
         self.frame(envelope.bytes(), head, body);
     }
 
@@ -191,11 +213,14 @@ pub(crate) fn parse_envelope(frame: Frame, body: &[u8]) -> Result<Envelope, Dama
         return Err(Damage::Frame { header: frame.header });
     }
     let mut rest = FieldReader(&body[..record]);
-    let kind = rest.field(0x08).ok_or_else(|| malformed.clone())?;
-    let crc = rest.field(0x10).ok_or_else(|| malformed.clone())?;
+    let kind = rest.field(record_tag::TYPE).ok_or_else(|| malformed.clone())?;
+    let crc = rest.field(record_tag::CRC).ok_or_else(|| malformed.clone())?;
     let crc = u32::try_from(crc).map_err(|_| malformed.clone())?;
-    let data =
-        if rest.0.is_empty() { 0 } else { rest.field(0x1a).ok_or_else(|| malformed.clone())? };
+    let data = if rest.0.is_empty() {
+        0
+    } else {
+        rest.field(record_tag::DATA).ok_or_else(|| malformed.clone())?
+    };
     // The payload must extend to the end of the record.
     if data != rest.0.len() as u64 {
         return Err(malformed);
@@ -225,15 +250,15 @@ pub(crate) fn decode_entry(data: &Bytes) -> Result<Entry, Damage> {
 
 fn entry_fields(data: &Bytes) -> Option<Entry> {
     let mut rest = FieldReader(data);
-    let kind = match rest.field(0x08) {
+    let kind = match rest.field(entry_tag::TYPE) {
         None | Some(0) => EntryKind::Normal,
         Some(1) => EntryKind::ConfChange,
         Some(2) => EntryKind::ConfChangeV2,
         Some(_) => return None,
     };
-    let term = rest.field(0x10)?;
-    let index = rest.field(0x18)?;
-    let length = if rest.0.is_empty() { 0 } else { rest.field(0x22)? };
+    let term = rest.field(entry_tag::TERM)?;
+    let index = rest.field(entry_tag::INDEX)?;
+    let length = if rest.0.is_empty() { 0 } else { rest.field(entry_tag::DATA)? };
     let is_exact_length = length == rest.0.len() as u64;
     // A configuration change always has data. A record that looks like one without data is a hard state with a corrupt
     // record type.
@@ -252,9 +277,9 @@ pub(crate) fn decode_state(data: &Bytes) -> Result<HardState, Damage> {
 
 fn state_fields(data: &[u8]) -> Option<HardState> {
     let mut rest = FieldReader(data);
-    let term = rest.field(0x08)?;
-    let vote = rest.field(0x10)?;
-    let commit = rest.field(0x18)?;
+    let term = rest.field(state_tag::TERM)?;
+    let vote = rest.field(state_tag::VOTE)?;
+    let commit = rest.field(state_tag::COMMIT)?;
     // No hard state is written in term 0, which has no votes or commits. Such a record would be an etcd 3.6 entry with
     // a corrupt record type.
     (rest.0.is_empty() && term > 0).then_some(HardState { term, vote, commit })
