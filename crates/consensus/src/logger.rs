@@ -5,6 +5,7 @@
 
 use std::fmt::Arguments;
 
+use etched_proto::MemberId;
 use raft::eraftpb::ConfState;
 use raft::{Raft, Storage};
 use slog::{Drain, KV as _, Key, Level, Logger, Never, OwnedKVList, Record, Serializer};
@@ -32,7 +33,7 @@ const MESSAGES: [(&str, &str); 10] = [
 ];
 
 struct ToTracing {
-    id: u64,
+    id: MemberId,
 }
 
 impl Drain for ToTracing {
@@ -60,7 +61,7 @@ impl Drain for ToTracing {
 }
 
 /// Creates the raft-rs logger for member `id`.
-pub(crate) fn logger(id: u64) -> Logger {
+pub(crate) fn logger(id: MemberId) -> Logger {
     Logger::root(ToTracing { id }, slog::o!())
 }
 
@@ -77,7 +78,7 @@ pub(crate) fn started<S: Storage>(raft: &Raft<S>) {
 }
 
 /// Logs the voters and learners after a change.
-pub(crate) fn configuration(id: u64, state: &ConfState) {
+pub(crate) fn configuration(id: MemberId, state: &ConfState) {
     tracing::info!(target: "raft", "{id:x} switched to configuration {}", members(state));
 }
 
@@ -103,7 +104,7 @@ fn members(state: &ConfState) -> String {
 }
 
 /// Translates one raft-rs record into the lines that etcd's raft would log.
-fn lines(id: u64, record: &Record<'_>) -> Vec<String> {
+fn lines(id: MemberId, record: &Record<'_>) -> Vec<String> {
     let text = record.msg().to_string();
     if SUPPRESSED_LINES.iter().any(|prefix| text.starts_with(prefix)) {
         return Vec::new();
@@ -137,7 +138,7 @@ fn lines(id: u64, record: &Record<'_>) -> Vec<String> {
             let text = text.replace("vote from ", &format!("{kind} from "));
             vec![text.replace("cast vote for ", &format!("cast {kind} for "))]
         }
-        _ => vec![text.strip_prefix(&format!("{id} ")).unwrap_or(&text).to_owned()],
+        _ => vec![text.strip_prefix(&format!("{} ", id.get())).unwrap_or(&text).to_owned()],
     };
     lines.extend(own_vote_lines(&text, &local_id, term));
     lines.iter().map(|line| format!("{local_id} {}", to_etcd_wording(line))).collect()

@@ -185,7 +185,7 @@ impl Node {
             max_uncommitted_size: 1 << 30,
             ..raft::Config::default()
         };
-        let raw = RawNode::new(&raft_config, log, &logger::logger(config.id.get()))?;
+        let raw = RawNode::new(&raft_config, log, &logger::logger(config.id))?;
         logger::started(&raw.raft);
         let mut node = Self {
             raw,
@@ -467,7 +467,7 @@ impl Node {
     pub fn apply_conf_change(&mut self, change: &ConfChange) -> Result<raftpb::ConfState, Error> {
         if let Some(change) = change.for_raft() {
             let state = self.raw.apply_conf_change(&change)?;
-            logger::configuration(self.config.id.get(), &state);
+            logger::configuration(self.config.id, &state);
         }
         if self.is_leader() && !self.raw.raft.promotable() {
             self.step_down_after_removal();

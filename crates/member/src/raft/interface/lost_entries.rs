@@ -83,12 +83,12 @@ pub(crate) fn is_recorded(disk: &impl Disk, dir: &Path) -> bool {
 ///
 /// # Errors
 /// [`StartError::Replay`] with the remedy.
-pub(crate) fn check(disk: &impl Disk, config: &Config, member: u64) -> Result<(), StartError> {
+pub(crate) fn check(disk: &impl Disk, config: &Config, member: MemberId) -> Result<(), StartError> {
     let dir = &config.paths().wal;
     match is_recorded(disk, dir) {
         true if config.force_new_cluster => remove_marker(disk, dir),
         true => {
-            let advice = advice(config, member, None);
+            let advice = advice(config, member.get(), None);
             Err(StartError::Replay(format!("{}. {advice}", marker_message(dir))))
         }
         false => Ok(()),

@@ -180,11 +180,10 @@ pub fn boot<D: Disk>(
         true => log.force_new(&config, cluster.clone())?,
         false => Vec::new(),
     };
-    refuse_removed(&log, &cluster)?;
-    let member_id = MemberId::new(log.member_id).ok_or_else(|| {
-        let dir = paths.wal.display();
-        StartError::Bootstrap(format!("the write-ahead log in {dir} has the invalid member ID 0"))
-    })?;
+    if cluster.removed.contains(&log.member_id.get()) {
+        return Err(StartError::Removed);
+    }
+    let member_id = log.member_id;
     let first_rows = users.init_revision();
     for attachment in attachments {
         // Ignore the error: if the record's lease no longer exists, the key simply has no lease.
@@ -312,7 +311,7 @@ struct OpenLog<D: Disk> {
     start: InitialState,
     /// Whether this startup created the WAL or wrote its first entries.
     is_new: bool,
-    member_id: u64,
+    member_id: MemberId,
     cluster_id: u64,
 }
 
@@ -326,7 +325,8 @@ impl<D: Disk> OpenLog<D> {
         revision: i64,
     ) -> PeersFile {
         let InitialState { hard_state, entries, .. } = &self.start;
-        let mut saved = saved.filter(|saved| saved.member_id == self.member_id).unwrap_or_default();
+        let mut saved =
+            saved.filter(|saved| saved.member_id == self.member_id.get()).unwrap_or_default();
         let committed = entries
             .iter()
             .rfind(|entry| (applied.index..=hard_state.commit).contains(&entry.index));
@@ -347,7 +347,7 @@ impl<D: Disk> OpenLog<D> {
         let has_empty_snapshot = applied.term == FIRST_TERM && is_unused && hard_state.vote != 0;
         if applied.term == FIRST_TERM && revision > EMPTY_ORIGIN {
             saved.history.origin = Some(revision);
-            saved.history.restored = is_unused.then_some(self.member_id);
+            saved.history.restored = is_unused.then_some(self.member_id.get());
         } else if is_founder && term <= FIRST_TERM || has_empty_snapshot {
             saved.history.origin = Some(EMPTY_ORIGIN);
             // After its first start, a restored member looks like a founder.
@@ -364,7 +364,7 @@ impl<D: Disk> OpenLog<D> {
     ///
     /// Returns the former voters.
     fn force_new(&mut self, config: &Config, mut cluster: Cluster) -> Result<Vec<u64>, StartError> {
-        let id = self.member_id;
+        let id = self.member_id.get();
         let peer_urls = config.advertise_peer_urls.clone();
         let wal_commit = self.start.hard_state.commit;
         let is_sole_voter = cluster.has_sole_voter(id);
@@ -452,6 +452,7 @@ fn bootstrap_log<D: Disk>(
         conf_state: ConfState::default(),
         applied: 0,
     };
+    let member_id = checked_member_id(member_id, dir)?;
     Ok(OpenLog { wal, start, is_new: true, member_id, cluster_id })
 }
 
@@ -548,15 +549,16 @@ fn reopen_log<D: Disk>(
         conf_state,
         applied: stored.applied.index,
     };
+    let member_id = checked_member_id(member_id, dir)?;
     Ok(OpenLog { wal, start, is_new: initial_cluster.is_some(), member_id, cluster_id })
 }
 
-/// Refuses to start a member that was removed from its cluster.
-fn refuse_removed<D: Disk>(log: &OpenLog<D>, cluster: &Cluster) -> Result<(), StartError> {
-    if cluster.removed.contains(&log.member_id) {
-        return Err(StartError::Removed);
-    }
-    Ok(())
+/// Checks the ID in the metadata of the WAL in `dir`.
+fn checked_member_id(id: u64, dir: &Path) -> Result<MemberId, StartError> {
+    MemberId::new(id).ok_or_else(|| {
+        let dir = dir.display();
+        StartError::Bootstrap(format!("the write-ahead log in {dir} has the invalid member ID 0"))
+    })
 }
 
 /// Opens the log. If another server uses it, this logs a warning and waits, as etcd does.
