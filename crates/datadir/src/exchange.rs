@@ -21,33 +21,29 @@ use etched_wal::disk::{Disk as _, PinnedDisk};
 
 use crate::export::{ExportError, SourceDirectory, io_error};
 use crate::owners::Ownership;
-use crate::paths::Paths;
+use crate::paths::{BACKUP_DIR, LOST_ENTRIES, MOVING_IN, MOVING_OUT, Paths, STORE_FILE};
 use crate::progress::Progress;
-
-const MOVING_OUT: &str = "member.moving-out";
-const MOVING_IN: &str = "member.moving-in";
 
 /// The directories of one exchange.
 #[derive(Debug)]
 pub struct Exchange {
     data_dir: PathBuf,
     live: Paths,
-    snap: PathBuf,
     staged: Paths,
 }
 
 impl Exchange {
     pub fn new(data_dir: &Path) -> Self {
         let live = Paths::below(data_dir, None);
-        let snap = live.member.join("snap");
-        let staged = Paths::inside(snap.join("snap.restore"), Some(live.wal.join("wal.restore")));
-        Self { data_dir: data_dir.to_owned(), live, snap, staged }
+        let staged =
+            Paths::inside(live.snap().join("snap.restore"), Some(live.wal.join("wal.restore")));
+        Self { data_dir: data_dir.to_owned(), live, staged }
     }
 
     /// Returns whether renaming `member` would move a symlink or a mount point.
     pub(crate) fn is_needed(&self) -> bool {
         let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
-        [&self.live.member, &self.live.wal, &self.snap].into_iter().any(|dir| {
+        [&*self.live.member, &self.live.wal, self.live.snap()].into_iter().any(|dir| {
             dir.is_symlink() || device(dir) != device(&self.data_dir) || is_bind_mount(dir)
         })
     }
@@ -60,7 +56,7 @@ impl Exchange {
     /// Returns the directories that etched's files are moved to.
     pub(crate) fn backup_dirs(&self) -> [PathBuf; 3] {
         let Paths { member, wal, .. } = &self.live;
-        [member.join("member.etched"), wal.join("wal.etched"), self.snap.join("snap.etched")]
+        [member.join(BACKUP_DIR), wal.join("wal.etched"), self.live.snap().join("snap.etched")]
     }
 
     /// Exports `source` to the staging directories and creates the `member.moving-out` marker. The staged files must
@@ -103,12 +99,12 @@ impl Exchange {
             disk.rename(&first, &second).map_err(io_error("rename", &first))?;
         }
         sync(disk, &self.data_dir)?;
-        let staged_snap = self.staged.member.join("snap");
+        let staged_snap = self.staged.snap();
         move_files(disk, &self.staged.wal, &self.live.wal, |_| true)?;
-        move_files(disk, &staged_snap, &self.snap, |name| name != "db")?;
+        move_files(disk, staged_snap, self.live.snap(), |name| name != STORE_FILE)?;
         // On an SMB share, a rename onto an open file fails and deletes that file.
         drop(source);
-        move_files(disk, &staged_snap, &self.snap, |_| true)?;
+        move_files(disk, staged_snap, self.live.snap(), |_| true)?;
         self.remove_staged(disk)?;
         disk.remove_dir(&second).map_err(io_error("remove", &second))?;
         sync(disk, &self.data_dir)
@@ -119,13 +115,13 @@ impl Exchange {
         let [member, wal, snap] = self.backup_dirs();
         move_files(disk, &self.live.member, &member, |_| true)?;
         move_files(disk, &self.live.wal, &wal, |name| {
-            name.contains(".wal") || name.starts_with("lost-entries") || name == "0.tmp"
+            name.contains(".wal") || name.starts_with(LOST_ENTRIES) || name == "0.tmp"
         })?;
-        move_files(disk, &self.snap, &snap, |name| {
+        move_files(disk, self.live.snap(), &snap, |name| {
             name.starts_with("db.") || name.contains(".snap")
         })?;
         let store = &self.live.store;
-        let backup = snap.join("db");
+        let backup = snap.join(STORE_FILE);
         if backup.try_exists().map_err(io_error("stat", &backup))? {
             disk.remove(&backup).map_err(io_error("remove", &backup))?;
         }

@@ -21,14 +21,10 @@ use crate::exchange::Exchange;
 use crate::export::{Export, ExportError, SourceDirectory, io_error};
 use crate::offline::Offline;
 use crate::owners::Ownership;
-use crate::paths::Paths;
+use crate::paths::{BACKUP_DIR, LEAVING_DIR, Paths};
 use crate::progress::Progress;
 use crate::release::Release;
 use crate::restore::{Restore, lock_directory};
-
-const LEAVING_DIR: &str = "member.leaving";
-/// The subdirectory of the data directory that etched's files are moved to.
-const BACKUP_DIR: &str = "member.etched";
 
 /// The outcome of an in-place conversion.
 #[derive(Debug, Clone, PartialEq, Eq)]

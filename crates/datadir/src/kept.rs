@@ -15,13 +15,12 @@ use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::paths::{DAMAGE, OUTVOTED, Paths, REPAIRS};
-use crate::takeover::examine::{DiskSource, KEPT_PREFIX};
+use crate::paths::{
+    DAMAGE, KEPT_PREFIX, OUTVOTED, Paths, QUARANTINE_SUFFIX, REPAIRS, SNAP_DIR,
+    UNFINISHED_COPY_PREFIX, WAL_DIR,
+};
+use crate::takeover::examine::DiskSource;
 
-/// What a repair appends to the name of a file that it sets aside. The number of the repair follows.
-pub const QUARANTINE_SUFFIX: &str = ".damaged-";
-/// The beginning of the name of a copy that an interrupted defragmentation of etcd has left.
-const UNFINISHED_COPY_PREFIX: &str = "db.tmp";
 /// Maximum size of a JSON file in `member`. A larger file was not written by etched.
 const JSON_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of files that are listed. The rest are omitted.
@@ -54,7 +53,7 @@ pub struct KeptFile {
 /// Lists the kept files. A directory or file that cannot be read is left out.
 pub fn list(disk: &impl Disk, paths: &Paths) -> Vec<KeptFile> {
     let mut files = Vec::new();
-    for (label, directory) in [("snap", paths.snap()), ("wal", &paths.wal)] {
+    for (label, directory) in [(SNAP_DIR, paths.snap()), (WAL_DIR, &paths.wal)] {
         let names = disk.list(directory).unwrap_or_default();
         let describe = |name: &String| {
             let file = disk.open(&directory.join(name), OpenMode::Read).ok()?;

@@ -12,8 +12,7 @@ use std::path::Path;
 use etched_wal::disk::{Disk as _, RealDisk};
 use rustix::fs::{Dir, Mode, OFlags};
 
-use crate::paths::Paths;
-use crate::restore::Restore;
+use crate::paths::{Paths, RESTORE_DIR, SNAP_DIR, STORE_FILE, WAL_DIR};
 
 /// Symlinks are not followed. Otherwise the owner of the parent directory could gain ownership of any file.
 const OPEN_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
@@ -44,10 +43,10 @@ impl Ownership {
         let old = self.replaced.as_ref()?;
         let is_segment = |name: &str| name.ends_with(".wal");
         let path = match name.to_str()? {
-            Restore::UNFINISHED => old.member.clone(),
-            "snap" => old.store.parent()?.to_owned(),
-            "db" => old.store.clone(),
-            "wal" => old.wal.clone(),
+            RESTORE_DIR => old.member.clone(),
+            SNAP_DIR => old.snap().to_owned(),
+            STORE_FILE => old.store.clone(),
+            WAL_DIR => old.wal.clone(),
             name if is_segment(name) => {
                 old.wal.join(RealDisk.list(&old.wal).ok()?.iter().rfind(|name| is_segment(name))?)
             }

@@ -73,7 +73,7 @@ pub struct Restore {
 
 impl Restore {
     /// The name of the restore's working directory inside the data directory.
-    pub const UNFINISHED: &str = "member.restore";
+    pub const UNFINISHED: &str = crate::paths::RESTORE_DIR;
 
     fn paths(&self) -> Paths {
         Paths::below(&self.data_dir, self.wal_dir.clone())
@@ -284,7 +284,7 @@ impl<D: Disk> RestoreDisk<'_, D> {
         progress: &mut dyn FnMut(u64, u64),
         unfinished: &Paths,
     ) -> Result<(Arc<Storage>, u64), RestoreError> {
-        let snap = unfinished.store.parent().expect("the store's path has a parent directory");
+        let snap = unfinished.snap();
         self.disk.create_dir(snap).map_err(io("mkdir", snap))?;
         let opened = (self.open_store)(&unfinished.store, import::options());
         let (storage, _) = opened.map_err(ImportError::from)?;

@@ -3,7 +3,6 @@
 //! A `.snap` file contains the raft membership at the mark, and the v2 store.
 
 use std::io;
-use std::path::PathBuf;
 
 use bytes::Bytes;
 use etched_cluster::state::Cluster;
@@ -21,16 +20,12 @@ use crate::snapshot;
 /// Maximum size of a `.snap` file to read. Only v2 API data can make one this large.
 const BYTES_MAX: u64 = 256 << 20;
 
-pub(crate) fn path(paths: &Paths, mark: &SnapshotMark) -> PathBuf {
-    paths.store.with_file_name(format!("{:016x}-{:016x}.snap", mark.term, mark.index))
-}
-
 pub(crate) fn read(
     disk: &impl Disk,
     paths: &Paths,
     mark: &SnapshotMark,
 ) -> io::Result<raftpb::Snapshot> {
-    let file = disk.open(&path(paths, mark), OpenMode::Read)?;
+    let file = disk.open(&paths.snap_file(mark), OpenMode::Read)?;
     let size = file.size()?;
     if size > BYTES_MAX {
         return Err(io::ErrorKind::FileTooLarge.into());
@@ -77,7 +72,7 @@ pub fn write(disk: &impl Disk, paths: &Paths, view: &View, release: Release) -> 
     let metadata = Some(raftpb::SnapshotMetadata { conf_state, index, term });
     let data = raftpb::Snapshot { data: Some(v2store::encode(cluster)), metadata }.encode_to_vec();
     let envelope = snappb::Snapshot { crc: Some(crc32c::crc32c(&data)), data: Some(data.into()) };
-    let file = disk.open(&path(paths, mark), OpenMode::CreateNew)?;
+    let file = disk.open(&paths.snap_file(mark), OpenMode::CreateNew)?;
     file.write_at(0, &envelope.encode_to_vec())?;
     file.sync_data()
 }

@@ -27,7 +27,7 @@ use super::members::{self, OLD_LEARNERS_MAX};
 use super::rows::check_rows;
 use super::{two_logs, v2};
 use crate::known_versions::supported_version;
-use crate::paths::Paths;
+use crate::paths::{KEPT_PREFIX, Paths};
 use crate::snap_file;
 use crate::takeover::Ids;
 
@@ -57,9 +57,6 @@ pub struct EtcdDirectory {
     /// Members at that index; None at index 0.
     pub conf_state: Option<ConfState>,
 }
-
-/// The beginning of the name under which a conversion keeps etcd's database.
-pub(crate) const KEPT_PREFIX: &str = "db.etcd";
 
 impl EtcdDirectory {
     /// Returns the preferred file name for the backup link to the database.
@@ -310,8 +307,7 @@ fn members_of_snap_file<D: Disk>(
     paths: &Paths,
     mark: &SnapshotMark,
 ) -> Result<ConfState, TakeOverError> {
-    let no_members =
-        |source| TakeOverError::NoMembers { path: snap_file::path(paths, mark), source };
+    let no_members = |source| TakeOverError::NoMembers { path: paths.snap_file(mark), source };
     let metadata = snap_file::read(disk, paths, mark).map_err(no_members)?.metadata;
     metadata
         .and_then(|at| at.conf_state)
@@ -541,7 +537,7 @@ mod tests {
     fn snap_file_with_bad_checksum_yields_no_members() {
         let disk = SimDisk::new();
         let paths = Paths::below("/data".as_ref(), None);
-        let directory = paths.store.parent().expect("the store's path has a parent directory");
+        let directory = paths.snap();
         disk.create_dir(directory).expect("the disk works");
         let mark = SnapshotMark { index: 5, term: 1, conf_state: None };
         let members = |file: &[u8]| {

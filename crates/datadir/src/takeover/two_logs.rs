@@ -18,7 +18,7 @@ use crate::takeover::error::TwoLogs;
 /// # Errors
 /// [`TwoLogs`].
 pub fn check<D: Disk>(disk: &D, paths: &Paths, store: u64) -> Result<(), TwoLogs> {
-    let default_dir = paths.member.join("wal");
+    let default_dir = paths.default_wal();
     let configured_dir = &paths.wal;
     // If a log cannot be listed, opening it later reports the error.
     let has_log = |dir: &Path| etched_wal::exists(disk, dir).unwrap_or(false);
@@ -38,7 +38,7 @@ pub fn check<D: Disk>(disk: &D, paths: &Paths, store: u64) -> Result<(), TwoLogs
 /// Logs the remedy if only the data directory contains a WAL, although `--wal-dir` is set. The start then fails, because
 /// the database lacks its WAL.
 pub fn warn_if_misplaced<D: Disk>(disk: &D, paths: &Paths) {
-    let default_dir = paths.member.join("wal");
+    let default_dir = paths.default_wal();
     let has_log = |dir: &Path| etched_wal::exists(disk, dir).unwrap_or(false);
     if !is_same(&default_dir, &paths.wal) && has_log(&default_dir) && !has_log(&paths.wal) {
         tracing::warn!(

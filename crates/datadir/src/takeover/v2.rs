@@ -13,11 +13,8 @@ use etched_wal::SnapshotMark;
 use etched_wal::disk::{Disk, OpenMode};
 
 use super::error::{TakeOverError, io_error};
-use crate::paths::Paths;
+use crate::paths::{DROP_V2_DATA, Paths};
 use crate::snap_file;
-
-/// A marker file in `member` that an operator creates to agree to dropping the v2 keys.
-const DROP_V2_MARKER: &str = "drop-v2-data";
 
 /// Reads the v2 store as of the snapshot `mark`.
 fn at_mark(disk: &impl Disk, paths: &Paths, mark: &SnapshotMark) -> io::Result<V2Store> {
@@ -35,7 +32,7 @@ pub(super) fn check_no_keys(
     mark: &SnapshotMark,
     last: u64,
 ) -> Result<(), TakeOverError> {
-    let marker = paths.member.join(DROP_V2_MARKER);
+    let marker = paths.member.join(DROP_V2_DATA);
     if disk.open(&marker, OpenMode::Read).is_ok() {
         tracing::warn!(file = %marker.display(), "not converting v2 API data, as requested by this file");
         return Ok(());
@@ -43,9 +40,7 @@ pub(super) fn check_no_keys(
     let mut keys = match at_mark(disk, paths, mark) {
         // A newer etcd does not need a `.snap` file, even if the cluster version is old.
         Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
-        store => {
-            store.map_err(io_error("look for v2 data in", &snap_file::path(paths, mark)))?.keys
-        }
+        store => store.map_err(io_error("look for v2 data in", &paths.snap_file(mark)))?.keys,
     };
     etched_wal::stream(disk, &paths.wal, mark.index + 1..=last, &mut |entry| {
         if let Some(request) = V2Request::from_entry(&entry) {

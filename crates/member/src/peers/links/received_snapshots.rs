@@ -5,13 +5,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use etched_datadir::paths::RECEIVED_SUFFIX;
 use etched_datadir::prepared::PreparedIndex;
 use etched_storage::Storage;
 use etched_wal::disk::Disk;
 use parking_lot::Mutex;
-
-/// File name suffix of the stores built from received snapshots.
-pub(crate) const SUFFIX: &str = ".snap.db";
 
 /// The stores built from received snapshots, keyed by raft index. Startup fails if the WAL has a snapshot mark whose
 /// store is missing, so files are renamed and removed only under this lock.
@@ -94,5 +92,5 @@ impl ReceivedSnapshots {
 }
 
 pub(crate) fn snapshot_path(directory: &Path, index: u64) -> PathBuf {
-    directory.join(format!("{index:016x}{SUFFIX}"))
+    directory.join(format!("{index:016x}{RECEIVED_SUFFIX}"))
 }

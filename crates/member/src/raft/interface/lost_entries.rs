@@ -8,6 +8,7 @@ use std::io;
 use std::path::Path;
 
 use etched_datadir::error::StartError;
+use etched_datadir::paths::LOST_ENTRIES;
 use etched_proto::MemberId;
 use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
 
@@ -15,8 +16,6 @@ use crate::repair::evidence::damage::and_wal_dir;
 use crate::repair::evidence::history::LogHistory;
 use crate::state::config::Config;
 
-/// The name of the marker file.
-pub(crate) const MARKER: &str = etched_datadir::paths::LOST_ENTRIES;
 /// The marker file begins with this text, followed by the index of the lost entry.
 const MARKER_PREFIX: &str = "another member knows that this member has acknowledged commit index ";
 /// Maximum number of bytes read from the marker file.
@@ -34,7 +33,7 @@ pub(crate) struct LostEntries {
 
 impl LostEntries {
     pub(crate) fn read(disk: &impl Disk, dir: &Path) -> Option<Self> {
-        let file = disk.open(&dir.join(MARKER), OpenMode::Read).ok()?;
+        let file = disk.open(&dir.join(LOST_ENTRIES), OpenMode::Read).ok()?;
         let mut bytes = vec![0; BYTES_MAX];
         let length = file.read_at(0, &mut bytes).unwrap_or(0);
         let text = String::from_utf8_lossy(&bytes[..length]);
@@ -46,7 +45,7 @@ impl LostEntries {
 
     pub(crate) fn write(&self, disk: &impl Disk, dir: &Path) -> io::Result<()> {
         let witness = serde_json::to_string(&self.witness)?;
-        let file = disk.open(&dir.join(MARKER), OpenMode::Create)?;
+        let file = disk.open(&dir.join(LOST_ENTRIES), OpenMode::Create)?;
         file.write_at(
             0,
             format!("{MARKER_PREFIX}{}, which its log lacks\n{witness}\n", self.index).as_bytes(),
@@ -75,7 +74,7 @@ pub(crate) fn record(
 
 /// Returns whether the WAL directory `dir` contains the marker file for lost entries.
 pub(crate) fn is_recorded(disk: &impl Disk, dir: &Path) -> bool {
-    disk.open(&dir.join(MARKER), OpenMode::Read).is_ok()
+    disk.open(&dir.join(LOST_ENTRIES), OpenMode::Read).is_ok()
 }
 
 /// Refuses to start a member whose WAL has lost entries. After `--force-new-cluster`, no peer relies on the member's
@@ -96,7 +95,7 @@ pub(crate) fn check(disk: &impl Disk, config: &Config, member: MemberId) -> Resu
 }
 
 pub(crate) fn remove_marker(disk: &impl Disk, dir: &Path) -> Result<(), StartError> {
-    let path = dir.join(MARKER);
+    let path = dir.join(LOST_ENTRIES);
     let action = format!("remove {}", path.display());
     disk.remove(&path)
         .and_then(|()| disk.sync_dir(dir))
@@ -106,7 +105,7 @@ pub(crate) fn remove_marker(disk: &impl Disk, dir: &Path) -> Result<(), StartErr
 pub(crate) fn marker_message(dir: &Path) -> String {
     format!(
         "the raft log lacks entries that this member has acknowledged, as {} records",
-        dir.join(MARKER).display()
+        dir.join(LOST_ENTRIES).display()
     )
 }
 
@@ -133,6 +132,6 @@ pub(crate) fn advice(config: &Config, member: u64, has_quorum: Option<bool>) -> 
     format!(
         "The data directory is an older copy, or its disk has lost synced writes. The member must not vote again. Put \
          the right directory back. {otherwise}. During a rollback, continue until all members are rolled back. If one \
-         of them is permanently lost or runs another release, delete the file {MARKER} after the rollback"
+         of them is permanently lost or runs another release, delete the file {LOST_ENTRIES} after the rollback"
     )
 }

@@ -15,8 +15,10 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use etched_cluster::member::Member;
-use etched_datadir::kept::{self, CorruptDatabase, QUARANTINE_SUFFIX};
-use etched_datadir::paths::{Paths, REPAIRS};
+use etched_datadir::kept::{self, CorruptDatabase};
+use etched_datadir::paths::{
+    DAMAGE, LOST_ENTRIES, OUTVOTED, PEERS, Paths, QUARANTINE_SUFFIX, REPAIRS,
+};
 use etched_storage::locate_store;
 use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
 use serde::de::DeserializeOwned;
@@ -26,12 +28,7 @@ use super::damage::{Damage, DamageKind};
 use super::history::LogHistory;
 use super::refusal::{REPAIRS_MAX, REPAIRS_WINDOW};
 use super::removals::Removals;
-use crate::raft::interface::lost_entries;
 use crate::state::config::Config;
-
-const PEERS: &str = "peers";
-pub(crate) const DAMAGE: &str = etched_datadir::paths::DAMAGE;
-pub(crate) const OUTVOTED: &str = etched_datadir::paths::OUTVOTED;
 
 /// Maximum number of repairs to remember. The oldest are dropped.
 const PAST_REPAIRS_MAX: usize = 1000;
@@ -215,7 +212,7 @@ impl<D: Disk> RepairFiles<D> {
         let number = self.last_quarantine() + 1;
         let suffix = format!("{QUARANTINE_SUFFIX}{number}");
         let is_damaged = |name: &str| {
-            let is_wal_file = name.ends_with(".wal") || name == lost_entries::MARKER;
+            let is_wal_file = name.ends_with(".wal") || name == LOST_ENTRIES;
             self.paths.store.ends_with(name) || is_wal_file && damage.kind == DamageKind::Member
         };
         for (directory, names) in self.directories() {
@@ -230,7 +227,7 @@ impl<D: Disk> RepairFiles<D> {
 
     /// Returns the database and WAL directories that exist, each with its file names.
     fn directories(&self) -> impl Iterator<Item = (&Path, Vec<String>)> {
-        let directories = self.paths.store.parent().into_iter().chain([self.paths.wal.as_path()]);
+        let directories = [self.paths.snap(), &self.paths.wal].into_iter();
         directories.filter_map(|directory| Some((directory, self.disk.list(directory).ok()?)))
     }
 

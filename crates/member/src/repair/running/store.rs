@@ -158,7 +158,7 @@ impl<D: Disk> Replacement<'_, D> {
         let Self { files, config, log, damage, open } = *self;
         let disk = &files.disk;
         let store = &files.paths.store;
-        let directory = store.parent().unwrap_or(&files.paths.member);
+        let directory = files.paths.snap();
         let failed =
             |source| StartError::Io { action: format!("replace {}", store.display()), source };
         let log = log.covering(files, mark).ok_or_else(|| {

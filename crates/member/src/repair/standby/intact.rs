@@ -2,13 +2,13 @@
 //! cluster.
 
 use etched_datadir::error::StartError;
+use etched_datadir::paths::OUTVOTED;
 use etched_wal::disk::Disk;
 
 use super::standby_state::{StandbyHost, StandbyState, Step, Wait, io};
 use crate::lifecycle::WaitReason;
 use crate::raft::interface::lost_entries::{self, LostEntries};
 use crate::repair::evidence::damage::{Damage, DamageKind, DataFault};
-use crate::repair::evidence::files::OUTVOTED;
 use crate::repair::evidence::history::LogHistory;
 use crate::repair::evidence::protocol::{CallError, Caller, Status};
 use crate::repair::evidence::survey::{self, Survey};

@@ -22,13 +22,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etched_datadir::error::StartError;
+use etched_datadir::paths::{DAMAGE, OUTVOTED};
 use etched_wal::disk::Disk;
 
 use crate::lifecycle::{Phase, Transition, WaitReason};
 use crate::raft::interface::lost_entries;
 use crate::repair::corruption;
 use crate::repair::evidence::damage::{Damage, DamageKind, DataFault};
-use crate::repair::evidence::files::{DAMAGE, OUTVOTED, RepairFiles};
+use crate::repair::evidence::files::RepairFiles;
 use crate::repair::evidence::protocol::StatusRequest;
 use crate::repair::evidence::survey::{self, Survey};
 use crate::repair::evidence::ticket::JoinSecret;

@@ -311,7 +311,7 @@ fn refuse_misplaced_data<D: Disk>(
     }
     let wal_dir = saved.map(|saved| Paths::below(dir, saved.wal_dir.clone()).wal);
     // A restore without `--wal-dir` puts the WAL in the default directory.
-    let default = Paths::below(dir, None).wal;
+    let default = files.paths.default_wal();
     match wal_dir
         .into_iter()
         .chain([default])

@@ -45,7 +45,7 @@ pub fn open_storage<D: Disk>(
     if config.initial_cluster_state == ClusterState::New {
         data_below::check(disk, &config.data_dir)?;
     }
-    let directory = paths.store.parent().unwrap_or(&paths.member);
+    let directory = paths.snap();
     let io_error = |action: &str| {
         let action = format!("access data directory: {action} {}", directory.display());
         |source| StartError::Io { action, source }
