@@ -233,7 +233,7 @@ mod tests {
             self.0
                 .lock()
                 .expect("the lock is not poisoned")
-                .extend(lines(0xcf10_e0f3_4202_5221, record));
+                .extend(lines(MemberId::new(0xcf10_e0f3_4202_5221).unwrap(), record));
             Ok(())
         }
     }
