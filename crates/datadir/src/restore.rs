@@ -384,25 +384,29 @@ pub fn initial_raft_state(members: &BTreeMap<u64, Member>) -> (Applied, ConfStat
     (applied, ConfState { voters, ..ConfState::default() })
 }
 
+/// Returns the entries with which the log of a new cluster begins. Each adds one member.
+pub fn first_entries<'m>(members: impl IntoIterator<Item = &'m Member>) -> Vec<Entry> {
+    let entries = members.into_iter().zip(1..).map(|(member, index)| {
+        let kind = ConfChangeKind::AddNode;
+        let change = ConfChange { id: 0, kind, node_id: member.id, context: member.json() };
+        Entry { term: 1, index, kind: EntryKind::ConfChange, data: change.encode() }
+    });
+    entries.collect()
+}
+
 /// Writes a committed entry for each member, and a snapshot mark after them.
 fn write_log<D: Disk>(
     mut wal: Wal<D>,
     members: &BTreeMap<u64, Member>,
     old_term: u64,
 ) -> Result<(), RestoreError> {
-    let entries = members.values().zip(1..).map(|(member, index)| {
-        let kind = ConfChangeKind::AddNode;
-        let node_id = member.id;
-        let change = ConfChange { id: 0, kind, node_id, context: member.json() };
-        Entry { term: 1, index, kind: EntryKind::ConfChange, data: change.encode() }
-    });
     let (Applied { index, term }, conf_state) = initial_raft_state(members);
     let vote = members.keys().next().copied().unwrap_or_default();
     // The entries use the same term as in a restore by etcdutl, and only the hard state has a higher term. To members
     // restored by etcdutl, the local member appears to have lost some elections.
     let hard_state =
         HardState { term: old_term.min(OLD_TERM_MAX) + TERM_BUMP, vote, commit: index };
-    wal.save(Some(&hard_state), &entries.collect::<Vec<_>>(), true)?;
+    wal.save(Some(&hard_state), &first_entries(members.values()), true)?;
     wal.save_snapshot(&SnapshotMark { index, term, conf_state: Some(conf_state) })?;
     Ok(wal.close()?)
 }

@@ -18,12 +18,13 @@ use etched_cluster::conf_change;
 use etched_cluster::member::Member;
 use etched_cluster::state::Cluster;
 use etched_consensus::{
-    ConfChange, ConfChangeKind, Config as RaftConfig, FlowLimits, InitialState, Node, Writer,
-    force_new_cluster, implied_hard_state, keep_committed, mark_to_open_at,
+    Config as RaftConfig, FlowLimits, InitialState, Node, Writer, force_new_cluster,
+    implied_hard_state, keep_committed, mark_to_open_at,
 };
 use etched_datadir::error::StartError;
 use etched_datadir::load::LoadedStore;
 use etched_datadir::paths::Paths;
+use etched_datadir::restore::first_entries;
 use etched_metrics::Metrics;
 use etched_proto::MemberId;
 use etched_proto::etcdserverpb::Metadata;
@@ -31,7 +32,7 @@ use etched_proto::raftpb::ConfState;
 use etched_storage::{Applied, OpenedState};
 use etched_system::Budgets;
 use etched_wal::disk::Disk;
-use etched_wal::{Contents, Entry, EntryId, EntryKind, HardState, SnapshotMark, Wal};
+use etched_wal::{Contents, Entry, EntryId, HardState, SnapshotMark, Wal};
 use etched_watch::{CatchUp, Hub};
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
@@ -464,19 +465,7 @@ fn save_first_entries<D: Disk>(
     if initial_cluster.initial_members.is_empty() {
         return Ok(Default::default());
     }
-    let changes = initial_cluster.initial_members.iter().map(|member| ConfChange {
-        id: 0,
-        kind: ConfChangeKind::AddNode,
-        node_id: member.id,
-        context: member.json(),
-    });
-    let entries: Vec<Entry> = changes
-        .zip(1..)
-        .map(|(change, index)| {
-            let data = change.encode();
-            Entry { term: 1, index, kind: EntryKind::ConfChange, data }
-        })
-        .collect();
+    let entries = first_entries(&initial_cluster.initial_members);
     let hard_state = HardState { term: 1, vote: 0, commit: entries.len() as u64 };
     wal.save(Some(&hard_state), &entries, true)?;
     Ok((hard_state, entries))
