@@ -9,7 +9,6 @@
 //! ([`thread`]).
 
 mod compactions;
-mod deletions;
 pub(crate) mod hasher;
 mod long_requests;
 mod slow;
@@ -27,14 +26,17 @@ use etched_apply::quota;
 use etched_apply::raft_request::{DecodedEntry, Request};
 use etched_apply::response::{ApplyResponse, Outcome};
 use etched_apply::v2_request::V2Request;
-use etched_audit::{Deletion, is_proposer};
+use etched_audit::{Audit, Deletion, is_proposer};
 use etched_cluster::conf_change::{self, Change, ConfChangeError};
 use etched_consensus::{ConfChange, Entry, EntryKind};
 use etched_failpoints::{Failpoint, hit};
 use etched_metrics::Operation;
+use etched_mvcc::{Record, Revision};
 use etched_proto::etcdserverpb::AlarmType;
+use etched_proto::mvccpb::KeyValue;
 use etched_proto::raftpb::ConfState;
 use etched_storage::Applied;
+use prost::Message as _;
 use rustc_hash::FxHashSet;
 
 use crate::apply::hasher::Hasher;
@@ -234,7 +236,7 @@ impl Apply {
         if let Some(audit) = member.audit.as_ref() {
             self.unaudited_deletions
                 .drain(..)
-                .for_each(|deletion| deletions::log(audit, &deletion, &batch.commit.records));
+                .for_each(|deletion| audit_deletion(audit, &deletion, &batch.commit.records));
         }
         #[cfg(any(test, feature = "testing"))]
         if let Some(journal) = &mut self.journal {
@@ -496,4 +498,16 @@ fn put_bytes(request: &Request) -> u64 {
         Request::Put(request) => (request.key.len() + request.value.len()) as u64,
         _ => 0,
     }
+}
+
+/// Records a deletion that no local request caused in the audit log. `records` are the batch's, in revision order.
+fn audit_deletion(audit: &Audit, deletion: &Deletion, records: &[(Revision, Record)]) {
+    let remaining =
+        &records[records.partition_point(|(revision, _)| revision.main < deletion.revision)..];
+    let at_revision =
+        remaining.iter().take_while(|(revision, _)| revision.main == deletion.revision);
+    let keys = at_revision.filter(|(_, record)| record.tombstone).map(|(_, record)| {
+        KeyValue::decode(record.bytes.clone()).expect("the record was encoded in this batch").key
+    });
+    audit.log_deletion(deletion, keys);
 }

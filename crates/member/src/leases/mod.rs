@@ -20,4 +20,4 @@ mod rounds;
 pub mod stream;
 pub mod table;
 
-pub use crate::leases::table::renewal_queue::RenewedTtl;
+pub use crate::leases::table::RenewedTtl;

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::{RenewedTtl, forward, local};
 use crate::leases::table::Leases;
-use crate::leases::table::renewal_queue::{Renewal, RenewalQueue};
+use crate::leases::table::{Renewal, RenewalQueue};
 use crate::raft::interface::handle::RaftHandle;
 use crate::state::member::MemberState;
 

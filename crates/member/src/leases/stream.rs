@@ -19,7 +19,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, timeout_at};
 
 use super::{RenewedTtl, local, rounds};
-use crate::leases::table::renewal_queue::{Renewal, RenewalResult};
+use crate::leases::table::{Renewal, RenewalResult};
 use crate::state::member::MemberState;
 
 /// Maximum number of pending renewals per stream. Further requests stay in the connection, where flow control limits

@@ -28,7 +28,7 @@ use crate::state::background::spawn_permanent;
 use crate::state::clock;
 use crate::state::config::Config;
 use crate::state::member::MemberState;
-use crate::store::database::checkpoint_log::CheckpointLog;
+use crate::store::database::CheckpointLog;
 
 /// A WAL fsync that takes longer than this is logged, as in etcd.
 const SLOW_SYNC: Duration = Duration::from_secs(1);

@@ -23,8 +23,7 @@ use super::on_thread;
 use crate::raft::interface::handle::RaftHandle;
 use crate::state::background::Threads;
 use crate::state::clock::JobTicker;
-use crate::store::database::needed_files::NeededFiles;
-use crate::store::database::{Store, VolumeSizes};
+use crate::store::database::{NeededFiles, Store, VolumeSizes};
 
 /// Short enough that acknowledgements end within a second.
 const INTERVAL: Duration = Duration::from_millis(400);
