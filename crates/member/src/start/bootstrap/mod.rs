@@ -587,6 +587,7 @@ mod tests {
 
     use bytes::Bytes;
     use etched_apply::raft_request::RequestKind;
+    use etched_consensus::{ConfChange, ConfChangeKind, EntryKind};
     use etched_proto::etcdserverpb as pb;
     use etched_sim::{Loss, SimDisk};
 
