@@ -26,8 +26,7 @@ struct RenewLeasesRequest {
     id: i64,
     #[prost(sfixed64, repeated, tag = "1001")]
     others: Vec<i64>,
-    /// Whether the sender accepts [`UNCERTAIN`] even if the request has only one lease. If not, the leader waits until
-    /// the result is certain.
+    /// Set by etched. Without it, the leader renews only the first lease, and never responds with [`UNCERTAIN`].
     #[prost(bool, tag = "1002")]
     is_batch: bool,
 }
@@ -77,7 +76,7 @@ pub(super) async fn renew_at_leader(
             StatusCode::NOT_FOUND => RenewLeasesResponse::default(),
             _ => return LeaderResponse::Retry,
         };
-        let supports_batches = response.is_batch || !response.others.is_empty();
+        let supports_batches = response.is_batch;
         let ttls = std::iter::once(response.ttl).chain(response.others).take(ids.len());
         let renewed = ttls.map(|ttl| (ttl != UNCERTAIN).then_some(ttl)).collect();
         LeaderResponse::Done(Ok(ForwardedRenewals { renewed, supports_batches }))
@@ -100,7 +99,7 @@ pub async fn handle(
         _ => (StatusCode::REQUEST_TIMEOUT, NOT_APPLIED),
     };
     let mut response = RenewLeasesResponse { id, is_batch, ..Default::default() };
-    if others.is_empty() && !is_batch {
+    if !is_batch {
         response.ttl = local::renew_one(member, id).await.map_err(refusal)?;
         if response.ttl == 0 {
             return Err((StatusCode::NOT_FOUND, "lease not found\n"));
