@@ -82,7 +82,7 @@ pub struct Journal {
     /// Each entry, the error if apply rejected it, and the store's revision after the entry.
     pub entries: Vec<(Entry, Option<Error>, i64)>,
     /// The new records of these entries.
-    pub records: Vec<(etched_mvcc::Revision, etched_mvcc::Record)>,
+    pub records: Vec<(Revision, Record)>,
 }
 
 impl Apply {
@@ -406,7 +406,7 @@ impl Apply {
     }
 
     /// Evicts the records up to `upto` from memory, now that they are in the database file.
-    fn flushed(&mut self, upto: etched_mvcc::Revision) {
+    fn flushed(&mut self, upto: Revision) {
         self.member.store.flush.free_later(self.applier.evict_flushed(upto));
     }
 
