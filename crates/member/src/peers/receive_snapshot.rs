@@ -25,7 +25,7 @@ use etched_cluster::state::Cluster;
 use etched_datadir::error::StartError;
 use etched_datadir::import::{self, Import, ImportError, Members};
 use etched_datadir::load::OpenStore;
-use etched_datadir::paths::Paths;
+use etched_datadir::paths::{Paths, RECEIVED_SUFFIX, RECEIVING_PREFIX};
 use etched_datadir::prepared::PreparedIndex;
 use etched_datadir::rows;
 use etched_datadir::takeover::error::TakeOverError;
@@ -41,12 +41,10 @@ use etched_wal::SnapshotMark;
 use etched_wal::disk::{Disk, DiskFile, OpenMode, PinnedDisk};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::peers::links::received_snapshots::{ReceivedSnapshots, SUFFIX, snapshot_path};
+use crate::peers::links::received_snapshots::{ReceivedSnapshots, snapshot_path};
 use crate::state::config::Config;
 use crate::state::member::MemberState;
 
-/// File name prefix of incomplete files.
-const TEMP_PREFIX: &str = "tmp";
 /// Maximum number of snapshot chunks buffered for the disk.
 const CHANNEL_CAPACITY: usize = 8;
 /// The snapshot's key index is built during the transfer only if the current store has at most this many records.
@@ -55,8 +53,7 @@ const EARLY_INDEX_RECORDS_MAX: u64 = 20_000;
 
 /// The directory of received snapshots.
 fn snapshot_dir(config: &Config) -> PathBuf {
-    let paths = config.paths();
-    paths.store.parent().unwrap_or(&paths.member).to_owned()
+    config.paths().snap().to_owned()
 }
 
 /// Removes the snapshot at `index` on another thread, after raft has rejected it.
@@ -189,7 +186,7 @@ impl<D: Disk> StoreBuilder<'_, D> {
         // but this member may not have noticed yet.
         static NEXT_SEQUENCE: AtomicU64 = AtomicU64::new(0);
         let sequence = NEXT_SEQUENCE.fetch_add(1, Ordering::Relaxed);
-        let database = directory.join(format!("{TEMP_PREFIX}{:016x}.{sequence}", mark.index));
+        let database = directory.join(format!("{RECEIVING_PREFIX}{:016x}.{sequence}", mark.index));
         let store = database.with_added_extension("store");
         // Complete the store before passing the message to raft. Once the WAL contains the snapshot mark, startup fails
         // without this store.
@@ -375,7 +372,7 @@ fn install_with<D: Disk>(
     applied: Applied,
     replace_store: impl FnOnce(&Path) -> io::Result<()>,
 ) -> Result<Option<u64>, StartError> {
-    let directory = paths.store.parent().unwrap_or(&paths.member);
+    let directory = paths.snap();
     let failed = |action: &'static str| {
         let action = format!("{action} {}", directory.display());
         move |source| StartError::Io { action, source }
@@ -388,7 +385,7 @@ fn install_with<D: Disk>(
     let marks = etched_wal::valid_snapshots(disk, &paths.wal)?;
     let newest = marks.into_iter().max_by_key(|mark| mark.index);
     let to_install = newest.filter(|mark| {
-        let name = format!("{:016x}{SUFFIX}", mark.index);
+        let name = format!("{:016x}{RECEIVED_SUFFIX}", mark.index);
         mark.index > applied.index && received_files.iter().any(|file| **file == name)
     });
     if let Some(mark) = &to_install {
@@ -412,5 +409,5 @@ fn install_with<D: Disk>(
 
 /// Whether a file belongs to a received snapshot, complete or not.
 fn is_received(name: &str) -> bool {
-    name.ends_with(SUFFIX) || name.starts_with(TEMP_PREFIX)
+    name.ends_with(RECEIVED_SUFFIX) || name.starts_with(RECEIVING_PREFIX)
 }
