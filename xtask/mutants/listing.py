@@ -14,7 +14,7 @@ WORK = os.path.join(ROOT, "target", "mutants")
 # In the order of their dependencies.
 CRATES = ("storage", "mvcc", "lease", "wal", "consensus", "cluster", "apply", "member")
 # Of `member`, only repair has mutants.
-REPAIR = tuple(f"crates/member/src/{folder}/" for folder in ("repair/evidence", "repair/running", "repair/standby"))
+REPAIR = ("crates/member/src/repair/",)
 VERSION = "27.1.0"
 # The same inputs for each mutant. A failure needs no smaller example.
 SAME_INPUTS = {"ETCHED_SEED": "1", "ETCHED_FUZZ_SECONDS": "0", "PROPTEST_RNG_SEED": "1", "PROPTEST_MAX_SHRINK_ITERS": "0",

@@ -13,7 +13,7 @@ pub mod gateway;
 pub mod http;
 pub mod kept_state;
 pub mod serving;
-mod spill;
+mod spill_file;
 pub mod state;
 mod tonic_services;
 pub mod v3rpc;

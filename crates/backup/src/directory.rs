@@ -16,9 +16,9 @@ use std::path::Path;
 
 use etched_datadir::buckets::contents::RestoreSource;
 use etched_datadir::error::RestoreError;
+use etched_datadir::etcd_release::Release;
 use etched_datadir::import::ImportError;
 use etched_datadir::paths::Paths;
-use etched_datadir::release::Release;
 use etched_datadir::restore::{Restore, RestoreDisk, empty_on_signal, io, lock_directory};
 use etched_datadir::{snap_file, snapshot};
 use etched_storage::{Options, Storage};

@@ -34,7 +34,7 @@ mod node;
 mod reads;
 mod ready;
 mod recover;
-mod spill;
+mod spilled_entries;
 mod writer;
 
 pub use check::InvalidMessage;
@@ -48,7 +48,7 @@ pub use node::{
 };
 pub use reads::ReadState;
 pub use recover::{force_new_cluster, keep_committed};
-pub use spill::Spill;
+pub use spilled_entries::Spill;
 pub use writer::{Append, Writer, mark_to_open_at};
 
 /// etcd's default for `--snapshot-catchup-entries`.

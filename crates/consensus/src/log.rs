@@ -18,7 +18,7 @@ use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, StorageError};
 
 use crate::convert::{entry_from_raft, entry_to_raft};
-use crate::spill::SpilledEntries;
+use crate::spilled_entries::SpilledEntries;
 
 /// Maximum total size of the applied entries retained for slow followers.
 pub(crate) const KEEP_BYTES_MAX: usize = 64 << 20;

@@ -8,7 +8,7 @@
 //! etcd starts with the database at index A and applies the later WAL entries, as etched would. The export preserves
 //! the ids, term, vote and all acknowledged entries, so it is also safe in a multi-member cluster. The new WAL starts
 //! at A, as if its older segments had been purged. A peer that needs earlier entries is sent a snapshot. Releases older
-//! than etcd 3.7 also need a `.snap` file at A, and [a cluster version that they support](crate::release).
+//! than etcd 3.7 also need a `.snap` file at A, and [a cluster version that they support](crate::etcd_release).
 //!
 //! Invariants:
 //! - The source is never modified. It is locked in the same way as by a server, so it cannot change during the export.
@@ -36,11 +36,11 @@ use etched_wal::disk::{Disk, DiskFile as _, OpenMode, RealDisk};
 use etched_wal::{Contents, Entry, EntryKind, HardState, SnapshotMark, Wal};
 
 use crate::error::{RestoreError, StartError};
+use crate::etcd_release::Release;
 use crate::load::{LoadedStore, OFFLINE_LEASE_OPTIONS};
 use crate::owners::Ownership;
 use crate::paths::{self, Paths};
 use crate::progress::Progress;
-use crate::release::Release;
 use crate::restore::{self, Restore};
 use crate::takeover::error::{self, TwoLogs};
 use crate::takeover::{self, DiskSource, Examined, two_logs};
@@ -421,7 +421,7 @@ impl SourceDirectory {
         ownership: &Ownership,
         progress: &Progress,
     ) -> Result<Exported, ExportError> {
-        let snap = to.store.parent().expect("the store's path has a parent directory");
+        let snap = to.snap();
         for dir in [&*to.member, snap] {
             disk.create_new_dir(dir).map_err(io_error("mkdir", dir))?;
         }

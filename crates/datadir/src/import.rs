@@ -20,7 +20,7 @@ use etched_storage::{
     Applied, Commit, Durability, EncodedCommit, FillLimits, Options, Storage, Table,
 };
 
-use crate::known_versions::supported_version;
+use crate::etcd_release::supported_version;
 
 /// Maximum revision that a restore accepts. It is half of the maximum that startup accepts, so a restored member can
 /// still restart after any realistic number of writes.

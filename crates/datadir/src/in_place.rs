@@ -17,13 +17,13 @@ use std::path::{Path, PathBuf};
 use etched_system::{Removal, Unfinished};
 use etched_wal::disk::{Disk as _, PinnedDisk};
 
+use crate::etcd_release::Release;
 use crate::exchange::Exchange;
 use crate::export::{Export, ExportError, SourceDirectory, io_error};
 use crate::offline::Offline;
 use crate::owners::Ownership;
 use crate::paths::{BACKUP_DIR, LEAVING_DIR, Paths};
 use crate::progress::Progress;
-use crate::release::Release;
 use crate::restore::{Restore, lock_directory};
 
 /// The outcome of an in-place conversion.

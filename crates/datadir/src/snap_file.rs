@@ -13,8 +13,8 @@ use etched_wal::SnapshotMark;
 use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
 use prost::Message as _;
 
+use crate::etcd_release::Release;
 use crate::paths::Paths;
-use crate::release::Release;
 use crate::snapshot;
 
 /// Maximum size of a `.snap` file to read. Only v2 API data can make one this large.

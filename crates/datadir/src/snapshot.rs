@@ -20,7 +20,7 @@ use etched_mvcc::{Reader, RecordSize};
 use etched_storage::View;
 
 use crate::buckets::{self, Sink};
-use crate::release::{Release, VersionLoweringSink};
+use crate::etcd_release::{Release, VersionLoweringSink};
 
 /// The size of each streamed part, as in etcd. A client writes each part to its file, and Linux syncs aligned writes a
 /// third faster.

@@ -12,6 +12,7 @@
 pub(crate) mod apply;
 pub mod auth;
 pub mod cluster;
+pub mod corruption;
 pub mod leases;
 pub mod lifecycle;
 pub mod network_thread;

@@ -24,9 +24,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etched_client::ClientConfig;
+pub use etched_datadir::etcd_release::Release;
 pub use etched_datadir::export::{export_for, restore_for};
 pub use etched_datadir::in_place;
-pub use etched_datadir::release::Release;
 use etched_datadir::restore::Restore;
 use etched_system::catch_interrupt;
 use tokio::task::{JoinError, JoinSet};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use etched_audit::Audit;
 use etched_datadir::error::StartError;
-use etched_member::repair::evidence::ticket::JoinSecret;
+use etched_member::repair::protocol::ticket::JoinSecret;
 use etched_member::state::config::{Config, Feature};
 use etched_member::state::gate::Gate;
 

@@ -11,7 +11,7 @@ use etched_cluster::member::Member;
 use etched_datadir::error::StartError;
 use etched_datadir::exchange::Exchange;
 use etched_datadir::takeover;
-use etched_member::cluster::older_releases::{self, ClusterConditions};
+use etched_member::cluster::older_etcd_releases::{self, ClusterConditions};
 use etched_member::cluster::peer_versions::Versions;
 use etched_member::peers::links::client::{PeerClient, PeerRequest};
 use etched_member::state::config::Config;
@@ -151,7 +151,7 @@ pub fn check_move(config: &Config, step: MoveStep) -> MoveVerdict {
     }
     let has_alarm = !cluster.alarms.is_empty();
     let conditions = ClusterConditions { has_users, has_alarm, max_learners: config.max_learners };
-    let condition = older_releases::possible_refusal(&cluster.version, conditions);
+    let condition = older_etcd_releases::possible_refusal(&cluster.version, conditions);
     if step == MoveStep::Rehearsal || (step == MoveStep::Check && condition.is_none()) {
         return MoveVerdict { condition, ..verdict };
     }
@@ -162,7 +162,9 @@ pub fn check_move(config: &Config, step: MoveStep) -> MoveVerdict {
     let timeout = if condition.is_some() { PEER_TIMEOUT_MAX } else { peer_timeout(config) };
     let peers = query_peers(config, cluster.members.into_values(), timeout).unwrap_or_default();
     let refusal = peers.iter().find_map(|peer| match peer {
-        Peer::Running { name, release } => older_releases::check(name, release, conditions).err(),
+        Peer::Running { name, release } => {
+            older_etcd_releases::check(name, release, conditions).err()
+        }
         Peer::Stopped | Peer::Unknown => None,
     });
     verdict.refused.extend(refusal.map(|reason| reason.to_string()));

@@ -41,7 +41,7 @@ mod positions;
 mod reread;
 mod reserve;
 mod slab;
-mod spill;
+mod spill_buffer;
 #[cfg(test)]
 mod tests;
 mod watcher;
@@ -50,4 +50,4 @@ pub use guard::{Access, PermissionCheck};
 pub use history::{EventStore, KeyIndex};
 pub use hub::{Backlog, Budget, CatchUp, Counters, Hub, RoundOutcome, Stream, WatchCreateError};
 pub use outbox::{Limits, SpillableResponse, WakeList};
-pub use spill::{SpillLimits, SpillStore, SpillableEvents, SpilledBytes};
+pub use spill_buffer::{SpillLimits, SpillStore, SpillableEvents, SpilledBytes};

@@ -20,7 +20,7 @@ use etched_proto::raw::{RawWatchResponse, Wire};
 
 use super::event::{Events, HEAD_BYTES_MAX, field_len};
 use super::reserve::Reserve;
-use super::spill::{SpillBuffer, SpillableEvents};
+use super::spill_buffer::{SpillBuffer, SpillableEvents};
 
 /// A large response without its events, and a handle to those events.
 pub type SpillableResponse = (WatchResponse, SpillableEvents);

@@ -11,11 +11,12 @@ use crate::files::TextFile;
 /// The layers of `crates/member/src`, lowest first. A module may import only from its own layer or a lower one. The
 /// longest matching path determines a module's layer.
 const MEMBER_LAYERS: [&str; 4] = [
-    "state raft::interface peers::links store::database leases::table repair::evidence watch \
-     lifecycle network_thread spans auth cluster::older_members cluster::older_releases cluster::own_version cluster::report",
+    "state raft::interface peers::links store::database leases::table repair::evidence repair::protocol watch \
+     lifecycle network_thread spans auth cluster::older_etcd_members cluster::older_etcd_releases \
+     cluster::own_version cluster::report",
     "raft apply peers store::flush watch::catch_up cluster::publish auth::root_user",
     "cluster leases store",
-    "repair start",
+    "corruption repair start",
 ];
 
 /// Maps each module path in a crate, such as `watch::hub`, to its source. The crate root has an empty path.

@@ -1,4 +1,4 @@
-//! Handles the requests of [`etched_member::repair::evidence::protocol`] on the peer port.
+//! Handles the requests of [`etched_member::repair::protocol`] on the peer port.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use etched_member::repair::evidence::protocol::MARK;
-use etched_member::repair::evidence::refusal::Refusal;
-use etched_member::repair::running::donor::StoreStream;
-use etched_member::repair::running::serve::{RepairResponse, handle};
+use etched_member::repair::help::donor::StoreStream;
+use etched_member::repair::help::serve::{RepairResponse, handle};
+use etched_member::repair::protocol::MARK;
+use etched_member::repair::protocol::refusal::Refusal;
 use etched_member::state::member::MemberState;
 use http::{HeaderValue, Response, StatusCode};
 use tokio::sync::mpsc;

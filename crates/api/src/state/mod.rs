@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use etched_member::repair::corruption::PEER_HASHES_MAX;
+use etched_member::corruption::PEER_HASHES_MAX;
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 use etched_net::budget::ConnectionBudget;
@@ -29,7 +29,7 @@ use tokio::sync::Semaphore;
 use tonic::Code;
 
 use crate::admission::writes::ProposalQueue;
-use crate::spill::SpillFile;
+use crate::spill_file::SpillFile;
 use crate::v3rpc::slow_reads::SlowReads;
 use etched_net::grpc::{Method, MethodCounters};
 

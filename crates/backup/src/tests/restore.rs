@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use etched_bolt::{Database, etcd};
-use etched_datadir::release::Release;
+use etched_datadir::etcd_release::Release;
 use etched_datadir::restore::Restore;
 use etched_mvcc::Revision;
 use etched_proto::leasepb::Lease;

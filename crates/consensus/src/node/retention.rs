@@ -8,7 +8,7 @@ use etched_wal::SnapshotMark;
 use super::Node;
 use crate::CATCH_UP_ENTRIES;
 use crate::log::RetainedEntries;
-use crate::spill::Spill;
+use crate::spilled_entries::Spill;
 
 /// Minimum time for which the entries after a snapshot are retained once the peer has received the snapshot, because
 /// the peer needs time to install it. etcd uses the same value.

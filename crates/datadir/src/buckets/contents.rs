@@ -18,8 +18,8 @@ use etched_storage::{Options, Storage, View};
 
 use super::Sink;
 use crate::error::RestoreError;
+use crate::etcd_release::supported_version;
 use crate::import::{Import, ImportError};
-use crate::known_versions::supported_version;
 
 /// The magic number of etched's database file.
 const REDB_MAGIC: &[u8] = b"redb\x1A\x0A\xA9\x0D\x0A";

@@ -24,9 +24,9 @@ use prost::Message as _;
 
 use super::error::TakeOverError;
 use super::members::{self, OLD_LEARNERS_MAX};
-use super::rows::check_rows;
+use super::row_checks::check_rows;
 use super::{two_logs, v2};
-use crate::known_versions::supported_version;
+use crate::etcd_release::supported_version;
 use crate::paths::{KEPT_PREFIX, Paths};
 use crate::snap_file;
 use crate::takeover::Ids;

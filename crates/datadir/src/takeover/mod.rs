@@ -20,7 +20,7 @@
 pub mod error;
 pub mod examine;
 pub mod members;
-pub mod rows;
+pub mod row_checks;
 pub mod two_logs;
 mod v2;
 
@@ -37,19 +37,15 @@ use etched_wal::disk::{Disk, DiskFile, OpenMode, open_to_read};
 use crate::error::StartError;
 use crate::import::{self, ImportError, Members};
 use crate::load::OpenStore;
-use crate::paths::Paths;
+use crate::paths::{NEW_TAKEOVER_FILE, Paths, TAKEOVER_FILE};
 use crate::prepared::PreparedIndex;
 use crate::progress::Progress;
 use crate::takeover::error::{TakeOverError, io_error};
-use crate::takeover::rows::check_rows;
+use crate::takeover::row_checks::check_rows;
 
 pub use error::Ids;
 pub use examine::{DiskSource, EtcdDirectory, Examined, examine};
 
-/// Temporary name of the new database file until it is complete.
-const UNFINISHED: &str = "db.takeover";
-/// Temporary name of the new database file until its tables have been created.
-const UNFINISHED_NEW: &str = "db.takeover.new";
 /// Time between two reports of progress.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of old etcd databases kept in one directory. Each conversion adds one.
@@ -268,7 +264,8 @@ impl<D: Disk> Conversion<'_, D> {
         let mut indexing = Some(IndexLoader::default());
         let sums = BlockChecksums::default();
         let options = Options { checksums: Some(sums.clone()), ..import::options() };
-        let (storage, _) = open(&self.sibling(UNFINISHED), options).map_err(ImportError::from)?;
+        let (storage, _) =
+            open(&self.sibling(TAKEOVER_FILE), options).map_err(ImportError::from)?;
         self.transfer(database, examined, Some(&storage), &mut indexing)?;
         check_rows(|table| storage.rows(table))?;
         Ok(indexing.map(|indexing| PreparedIndex { indexing, sums, applied: examined.found.index }))
@@ -327,7 +324,7 @@ impl<D: Disk> Conversion<'_, D> {
             return Err(io_error("sync", directory)(error));
         }
         // Keep the backup link even if this fails, because a failed rename may have unlinked the original name.
-        let unfinished = self.sibling(UNFINISHED);
+        let unfinished = self.sibling(TAKEOVER_FILE);
         self.disk.rename(&unfinished, store).map_err(io_error("rename", &unfinished))?;
         let sync_and_lock = || {
             self.disk.sync_dir(directory)?;
@@ -374,7 +371,7 @@ impl<D: Disk> Conversion<'_, D> {
     }
 
     fn remove_unfinished(&self) -> Result<(), TakeOverError> {
-        for name in [UNFINISHED, UNFINISHED_NEW] {
+        for name in [TAKEOVER_FILE, NEW_TAKEOVER_FILE] {
             let path = self.sibling(name);
             match self.disk.remove(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {

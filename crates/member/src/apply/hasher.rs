@@ -7,7 +7,7 @@ use etched_authentication::Auth;
 use etched_consensus::{ConfChange, ConfChangeKind, Entry, EntryKind};
 use etched_mvcc::{Record, Revision};
 
-use crate::repair::evidence::removals::Removal;
+use crate::repair::evidence::removed_members::Removal;
 use crate::repair::evidence::repair_state::RepairState;
 use crate::state::cluster::SharedCluster;
 use crate::state::gate::Gate;

@@ -331,7 +331,7 @@ impl Apply {
             self.handle_notice(&notice, now, &former_holders);
         }
         if let Err(error) = response {
-            self.member.older_members.check_disputed_refusal(entry, &caller, error);
+            self.member.older_etcd.check_disputed_refusal(entry, &caller, error);
         }
         self.record_metrics(operation, put_bytes, &response, took);
         self.hasher.on_result(&self.member.auth, &response, revoked_lease);

@@ -1,10 +1,10 @@
 //! Cluster membership, the cluster version, and requests to the leader.
 
-pub mod downgrade;
+pub mod etcd_downgrade;
 pub mod leader;
 pub mod member_changes;
-pub(crate) mod older_members;
-pub mod older_releases;
+pub(crate) mod older_etcd_members;
+pub mod older_etcd_releases;
 pub mod own_version;
 pub mod peer_versions;
 pub(crate) mod proposer;

@@ -14,7 +14,7 @@ use etched_proto::membershippb::ClusterVersionSetRequest;
 use prost::Message as _;
 use tokio::sync::futures::Notified;
 
-use super::downgrade;
+use super::etcd_downgrade;
 use crate::cluster::own_version::{self, ClusterVersions};
 use crate::peers::links::client::PeerClient;
 use crate::state::member::MemberState;
@@ -88,6 +88,6 @@ impl<'m> Proposer<'m> {
     }
 
     pub(crate) async fn end_downgrade(self) -> Result<(), Error> {
-        downgrade::set_downgrade(&self.0.proposals, NoCredentials, None).await
+        etcd_downgrade::set_downgrade(&self.0.proposals, NoCredentials, None).await
     }
 }

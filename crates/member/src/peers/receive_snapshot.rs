@@ -30,7 +30,7 @@ use etched_datadir::prepared::PreparedIndex;
 use etched_datadir::rows;
 use etched_datadir::takeover::error::TakeOverError;
 use etched_datadir::takeover::examine::cluster_rows;
-use etched_datadir::takeover::rows::check_rows;
+use etched_datadir::takeover::row_checks::check_rows;
 use etched_datadir::takeover::{DiskSource, members};
 use etched_failpoints::{Failpoint, hit};
 use etched_metrics::received;

@@ -39,6 +39,7 @@ use crate::state::clock;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
+mod batching;
 mod committed;
 mod dropped;
 mod held_proposals;
@@ -46,13 +47,12 @@ mod impairments;
 pub mod interface;
 mod lease_expiry;
 pub(crate) mod log;
+mod log_spill;
 mod lost_proposals;
 mod own_removal;
 mod peers;
-mod proposals;
 mod read_index;
 mod run;
-mod spill;
 #[cfg(any(test, feature = "testing"))]
 pub mod stepped;
 mod store_stall;

@@ -15,7 +15,7 @@ use crate::lifecycle::{StopReason, Transition};
 use crate::peers::{receive_snapshot, send_snapshot};
 use crate::raft::interface::lost_entries;
 use crate::repair::evidence::damage::DataFault;
-use crate::repair::evidence::survey::Survey;
+use crate::repair::protocol::survey::Survey;
 use crate::state::clock;
 
 /// As in etcd, the first election timeout can be shortened only within this time after startup.

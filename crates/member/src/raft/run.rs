@@ -12,7 +12,7 @@ use std::task::Poll;
 use etched_wal::disk::Disk;
 use tokio::time::{Instant, sleep_until};
 
-use super::spill::LogSpill;
+use super::log_spill::LogSpill;
 use super::{Fatal, RaftThread};
 use crate::state::clock;
 

@@ -1,14 +1,15 @@
-//! Detects and repairs corrupt or diverged data. All repair logic is in this module and its submodules.
+//! Detects and repairs corrupt or diverged data. etcd's own checks only raise an alarm, and are in
+//! [`corruption`](crate::corruption).
 //!
-//! - [`evidence`]: the marker files, the protocol, and what a member knows about damage, histories and removals.
-//! - [`running`]: how a running member compares its data with its peers, and helps to repair them.
-//! - [`standby`]: how a member that is not running waits or replaces its data.
-//! - [`corruption`]: etcd's hash-based corruption checks.
-//!
-//! The crates `api` and `server` only connect these to sockets.
+//! ```text
+//! running member: detect ── stops ──> standby ── protocol ──> running peer: help
+//! ```
+//! [`evidence`] holds what a member knows about damage, histories and removals. Data is replaced only if it is missing
+//! or proven bad. A member does not run during its repair, so it neither votes nor serves requests. The crates `api`
+//! and `server` only connect these modules to sockets.
 
-pub mod corruption;
+pub(crate) mod detect;
 pub mod evidence;
-pub mod running;
+pub mod help;
+pub mod protocol;
 pub mod standby;
-mod stray_leases;

@@ -19,7 +19,7 @@ use crate::lifecycle::{Cause, Failure, StopReason};
 use crate::peers::links::received_snapshots::ReceivedSnapshots;
 use crate::repair::evidence::damage::DataFault;
 use crate::repair::evidence::files::RepairFiles;
-use crate::repair::evidence::ticket::JoinSecret;
+use crate::repair::protocol::ticket::JoinSecret;
 use crate::repair::standby::{self, Start, StartContext};
 use crate::state::clock;
 use crate::state::config::Config;

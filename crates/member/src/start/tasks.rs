@@ -10,9 +10,10 @@ use crate::auth::exposure;
 use crate::cluster::proposer::Proposer;
 use crate::cluster::publish;
 use crate::cluster::version_monitor;
-use crate::repair::corruption;
+use crate::corruption;
+use crate::repair::detect::{compare, full_member, missing_data, monitor};
 use crate::repair::evidence::files::RepairFiles;
-use crate::repair::running::{compare, first_contact, full_member, monitor, promote};
+use crate::repair::help::promote;
 use crate::state::member::MemberState;
 use crate::store::auto_compaction;
 use crate::store::flush::defragment;
@@ -40,7 +41,7 @@ pub fn start<D: Disk>(
     let member = member();
     spawn(&mut tasks, stop, async move {
         tokio::join!(
-            first_contact::run(&member),
+            missing_data::run(&member),
             run_jobs(&member),
             full_member::run(&member, &files)
         );
@@ -78,7 +79,7 @@ async fn run_jobs(member: &Arc<MemberState>) {
         tokio::join!(
             upkeep::alarm::run(ticker, config, store, threads, proposer),
             upkeep::shrink::run(ticker, config, store, reader, threads, rank, defragment),
-            upkeep::history::run(ticker, config, store, reader, proposer),
+            upkeep::history_growth::run(ticker, config, store, reader, proposer),
             upkeep::index::run(ticker, store, reader, raft, threads)
         );
     };

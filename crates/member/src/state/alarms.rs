@@ -55,7 +55,7 @@ impl Alarms {
         self.raft.inbox.push(Event::Propose { id, data, waiter: None });
     }
 
-    /// Reports a full disk. Raises the NOSPACE alarm, unless `repair::running::full_member` has to query the peers
+    /// Reports a full disk. Raises the NOSPACE alarm, unless `repair::detect::full_member` has to query the peers
     /// first.
     pub(crate) fn report_full_disk(&self) {
         let disk = &self.store.disk;

@@ -60,7 +60,7 @@ impl SharedCluster {
     }
 
     /// Whether the cluster version lets etcd 3.5 or 3.6 be a member.
-    pub fn allows_older_members(&self) -> bool {
+    pub fn allows_older_etcd(&self) -> bool {
         matches!(self.read().version.as_bytes(), [b'3', b'.', b'5' | b'6', b'.', ..])
     }
 }

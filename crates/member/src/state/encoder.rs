@@ -8,7 +8,7 @@ use etched_apply::raft_request::{self, RequestKind};
 use etched_authentication::{Auth, Credentials, HasCredentials};
 
 use crate::auth::callers::Authorizer;
-use crate::cluster::older_members::{OlderMembers, Prepared};
+use crate::cluster::older_etcd_members::{OlderEtcd, Prepared};
 use crate::state::config::Config;
 
 /// Encodes the entries of proposals.
@@ -16,7 +16,7 @@ pub(super) struct Encoder {
     pub(super) config: Arc<Config>,
     pub(super) auth: Arc<Auth>,
     pub(super) authorizer: Arc<Authorizer>,
-    pub(super) older_members: Arc<OlderMembers>,
+    pub(super) older_etcd: Arc<OlderEtcd>,
 }
 
 impl Encoder {
@@ -31,11 +31,11 @@ impl Encoder {
         kind: RequestKind,
         body: &[u8],
     ) -> Result<Prepared, Error> {
-        let older_members = &self.older_members;
+        let older_etcd = &self.older_etcd;
         // The futures are boxed to keep the future of a proposal small.
         let prepared = match self.auth.is_enabled() {
-            _ if older_members.checks_before_proposal() => {
-                Box::pin(older_members.prepare_checked(id, credentials.credentials(), kind, body))
+            _ if older_etcd.checks_before_proposal() => {
+                Box::pin(older_etcd.prepare_checked(id, credentials.credentials(), kind, body))
                     .await?
             }
             true => {

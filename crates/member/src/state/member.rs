@@ -19,7 +19,7 @@ use etched_mvcc::Reader;
 use etched_proto::MemberId;
 
 use crate::auth::callers::Authorizer;
-use crate::cluster::older_members::OlderMembers;
+use crate::cluster::older_etcd_members::OlderEtcd;
 use crate::leases::table::Leases;
 use crate::lifecycle::{Cause, Failure, Lifecycle};
 use crate::peers::links::PeerHandles;
@@ -46,7 +46,7 @@ pub struct MemberState {
     pub proposals: Proposals,
     pub reads: Arc<Reads>,
     pub authorizer: Arc<Authorizer>,
-    pub(crate) older_members: Arc<OlderMembers>,
+    pub(crate) older_etcd: Arc<OlderEtcd>,
     pub backlog: Backlog,
     pub space: Arc<Space>,
     pub alarms: Arc<Alarms>,
@@ -142,7 +142,7 @@ impl MemberState {
             reads: Arc::clone(&reads),
             timeouts: Arc::clone(&timeouts),
         });
-        let older_members = Arc::new(OlderMembers {
+        let older_etcd = Arc::new(OlderEtcd {
             config: Arc::clone(&config),
             cluster: cluster.clone(),
             auth: Arc::clone(&auth),
@@ -154,7 +154,7 @@ impl MemberState {
             config: Arc::clone(&config),
             auth: Arc::clone(&auth),
             authorizer: Arc::clone(&authorizer),
-            older_members: Arc::clone(&older_members),
+            older_etcd: Arc::clone(&older_etcd),
         };
         let proposals = Proposals {
             config: Arc::clone(&config),
@@ -201,7 +201,7 @@ impl MemberState {
             proposals,
             reads,
             authorizer,
-            older_members,
+            older_etcd,
             backlog,
             space,
             alarms,

@@ -18,7 +18,7 @@ use etched_proto::etcdserverpb::CompactionRequest;
 use prost::Message as _;
 use tokio::sync::oneshot;
 
-use crate::cluster::older_members::{Prepared, remove_guard};
+use crate::cluster::older_etcd_members::{Prepared, remove_guard};
 use crate::lifecycle::Lifecycle;
 use crate::network_thread;
 use crate::network_thread::deadlines::{Elapsed, with_deadline};

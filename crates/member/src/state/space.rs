@@ -1,6 +1,6 @@
 //! Decides whether a request fits within the quota and on the disk.
 //!
-//! `store::flush::space` adds the methods that measure the volumes, and `store::flush::deletions` those that check
+//! `store::flush::free_space` adds the methods that measure the volumes, and `store::flush::deletions` those that check
 //! deletions.
 
 use std::sync::Arc;

@@ -15,8 +15,8 @@ use tokio::sync::mpsc;
 use crate::peers::links::calls::{ChunkReceiver, PeerHttp, ResponseFuture};
 use crate::repair::evidence::damage::{Damage, DamageKind};
 use crate::repair::evidence::history::LogHistory;
-use crate::repair::evidence::protocol::{ClusterView, JOIN, STATUS, Standby, Status};
-use crate::repair::evidence::removals::{Removal, Replaced};
+use crate::repair::evidence::removed_members::{Removal, Replaced};
+use crate::repair::protocol::{ClusterView, JOIN, STATUS, Standby, Status};
 use crate::state::config::{Config, Feature};
 use crate::state::gate::Gate;
 

@@ -8,9 +8,9 @@ use etched_proto::etcdserverpb::AlarmType;
 use super::fake_peers::{CLUSTER, assert_has, member, view};
 use super::running::{Running, caller, sleep_ms, with_member};
 use super::stopped::Stopped;
+use crate::repair::detect::full_member;
 use crate::repair::evidence::damage::{DataFault, FullDisk};
-use crate::repair::evidence::protocol::{ClusterView, STATUS, Status, StatusRequest};
-use crate::repair::running::full_member;
+use crate::repair::protocol::{ClusterView, STATUS, Status, StatusRequest};
 use crate::state::gate::Gate::{AutoDisarm, SelfRepair};
 
 fn low_space_view(id: u64) -> ClusterView {

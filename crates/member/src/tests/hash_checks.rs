@@ -10,12 +10,12 @@ use super::captured_log;
 use super::fake_peers::assert_has;
 use super::running::{Running, caller, sleep_ms, with_member};
 use crate::lifecycle::Transition;
+use crate::repair::detect::compare;
 use crate::repair::evidence::damage::{Damage, DamageKind, DataFault};
 use crate::repair::evidence::history::LogHistory;
-use crate::repair::evidence::protocol::{
+use crate::repair::protocol::{
     Hashed, ROLLING_HASH, RollingHash, RollingRequest, STORE_HASH, StoreHash, StoreHashRequest,
 };
-use crate::repair::running::compare;
 use crate::state::gate::Gate::SelfRepair;
 
 impl Running {

@@ -10,14 +10,14 @@ use tokio::task::spawn_local;
 use super::fake_peers::{history, removal, urls, view};
 use super::running::{Running, SECRET, caller, sleep_ms, with_member};
 use crate::lifecycle::Transition;
-use crate::repair::evidence::protocol::{
+use crate::repair::help::serve::RepairResponse;
+use crate::repair::help::{admit, promote};
+use crate::repair::protocol::refusal::Refusal;
+use crate::repair::protocol::ticket::{JoinSecret, Ticket};
+use crate::repair::protocol::{
     self, Caller, ClusterView, JOIN, JoinRequest, Joined, PROMOTE, ROLLING_HASH, STATUS, STORE,
     STORE_HASH, Standby, Status, StatusRequest, StoreRequest,
 };
-use crate::repair::evidence::refusal::Refusal;
-use crate::repair::evidence::ticket::{JoinSecret, Ticket};
-use crate::repair::running::serve::RepairResponse;
-use crate::repair::running::{join, promote};
 use crate::state::gate::Gate::{AutoJoin, SelfRepair};
 
 /// The status of a damaged process that has sent this ticket to the member `helper`.
@@ -35,7 +35,7 @@ fn store_request(member: &Running, id: u64) -> StoreRequest {
 /// Builds the join request of a process without data that listens at the peer URL of member `id`.
 fn join_request(member: &Running, id: u64) -> JoinRequest {
     JoinRequest {
-        token: join::token_hash(&member.state.config),
+        token: admit::token_hash(&member.state.config),
         name: format!("m{id}"),
         peer_urls: urls(id),
         nonce: 5,
@@ -149,7 +149,7 @@ fn rejected_join_leaves_the_membership_unchanged() {
         let proof = |secret, id| JoinSecret::new(secret).prove(&urls(id));
         let mut config = (*member.state.config).clone();
         config.initial_cluster_token.push('2');
-        let token = join::token_hash(&config);
+        let token = admit::token_hash(&config);
         let foreign_caller = Caller { cluster_id: 1, member_id: 2 };
         let moved = Refusal::OtherUrls { id: 2, name: "m2".to_owned(), urls: urls(2).concat() };
         assert!(matches!(

@@ -15,10 +15,10 @@ use super::stopped::{OLD_STORE, Stopped, mark};
 use crate::raft::interface::lost_entries::LostEntries;
 use crate::repair::evidence::damage::{DamageKind, DataFault};
 use crate::repair::evidence::files::RepairFiles;
-use crate::repair::evidence::protocol::{
+use crate::repair::protocol::{
     ClusterView, JOIN, JoinRequest, Joined, STATUS, STORE, Standby, Status,
 };
-use crate::repair::running::store::LocalLog;
+use crate::repair::standby::replace_store::LocalLog;
 use crate::repair::standby::{Start, advice, can_enter_standby};
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::state::gate::Gate::{AutoJoin, SelfRepair};

@@ -21,7 +21,7 @@ use super::fake_peers::{CLUSTER, FakePeers, config, damage, history, member, url
 use crate::peers::links::client::PeerClient;
 use crate::repair::evidence::damage::{DamageKind, DataFault};
 use crate::repair::evidence::files::{PeersFile, RepairFiles};
-use crate::repair::evidence::protocol::{self, MARK, STORE};
+use crate::repair::protocol::{self, MARK, STORE};
 use crate::repair::standby::{StandbyEndpoints, StandbyHost, Start};
 use crate::state::clock;
 use crate::state::config::{Config, wal_options};

@@ -8,16 +8,16 @@ use http::Response;
 use super::fake_peers::{CLUSTER, FakePeers, assert_has, history, member, removal, urls, view};
 use super::running::{caller, sleep_ms};
 use crate::peers::links::client::{CLUSTER_ID, PeerClient};
-use crate::repair::evidence::callers::UnknownPeers;
 use crate::repair::evidence::damage::DamageKind;
 use crate::repair::evidence::files::{PastRepair, PeersFile};
 use crate::repair::evidence::forks::Forks;
 use crate::repair::evidence::history::LogHistory;
-use crate::repair::evidence::protocol::{ClusterView, STATUS, Standby, Status, StatusRequest};
-use crate::repair::evidence::removals::Removal;
+use crate::repair::evidence::removed_members::Removal;
 use crate::repair::evidence::repair_state::{RepairState, metrics};
-use crate::repair::evidence::survey::Survey;
-use crate::repair::evidence::ticket::{self, JoinSecret};
+use crate::repair::evidence::unknown_peers::UnknownPeers;
+use crate::repair::protocol::survey::Survey;
+use crate::repair::protocol::ticket::{self, JoinSecret};
+use crate::repair::protocol::{ClusterView, STATUS, Standby, Status, StatusRequest};
 use crate::state::clock;
 
 fn survey(view: ClusterView) -> Survey {

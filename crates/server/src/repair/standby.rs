@@ -11,7 +11,7 @@ use etched_api::connection::Service;
 use etched_api::http::{PortKind, refuses_page};
 use etched_datadir::error::StartError;
 use etched_member::lifecycle::Phase;
-use etched_member::repair::evidence::protocol::STATUS;
+use etched_member::repair::protocol::STATUS;
 use etched_member::repair::standby::StandbyEndpoints;
 use etched_member::state::config::Config;
 use etched_net::browser;

@@ -30,7 +30,7 @@ use etched_member::peers::links::received_snapshots::ReceivedSnapshots;
 use etched_member::raft::interface::event::Event;
 use etched_member::repair::evidence::damage::{Damage, DataFault};
 use etched_member::repair::evidence::files::RepairFiles;
-use etched_member::repair::evidence::ticket::JoinSecret;
+use etched_member::repair::protocol::ticket::JoinSecret;
 use etched_member::repair::standby::{self, StartContext};
 use etched_member::start::bootstrap::initial_cluster::InitialCluster;
 use etched_member::start::bootstrap::open_storage::open_storage;

@@ -7,7 +7,7 @@ use etched_fuzz::Rng;
 use etched_member::peers::send_snapshot;
 use etched_member::repair::evidence::damage::{Damage, DamageKind};
 use etched_member::repair::evidence::files::RepairFiles;
-use etched_member::repair::running::store::{LocalLog, Replacement};
+use etched_member::repair::standby::replace_store::{LocalLog, Replacement};
 use etched_sim::Loss;
 
 use crate::cluster::Cluster;

@@ -23,7 +23,7 @@ use super::index::Index;
 use super::outbox::{Item, Limits, Outbox, WakeList};
 use super::reserve::Reserve;
 use super::slab::{Id, Slab};
-use super::spill::{SpillBuffer, SpillLimits, SpillStore};
+use super::spill_buffer::{SpillBuffer, SpillLimits, SpillStore};
 use super::watcher::{Cursor, ReadyQueue, State, Watcher};
 
 use catch_up::NewRecords;

@@ -21,7 +21,7 @@ use tonic::Status;
 use super::chunked::{self, Sender};
 use super::estimate::Estimate;
 use super::reply::{RESPONSE_BYTES_MAX, read_error, respond};
-use crate::spill::SpillFile;
+use crate::spill_file::SpillFile;
 use crate::state::memory::{MemoryPermit, MemoryPool, PERMIT_TTL, SMALL_BYTES};
 use crate::state::{Api, Shared};
 use crate::v3rpc::read_pool::{on_read_pool, on_read_pool_with_cost};

@@ -7,7 +7,7 @@ use etched_auth_store::Action;
 use etched_authentication::Credentials;
 use etched_cluster::member::Member;
 use etched_member::cluster::member_changes;
-use etched_member::repair::running::promote;
+use etched_member::repair::help::promote;
 use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
 use etched_transport::peer_urls;

@@ -247,7 +247,7 @@ fn normalise(
     request: &impl prost::Message,
     body: &mut Bytes,
 ) {
-    let may_differ = request.encoded_len() != body.len() || cluster.allows_older_members();
+    let may_differ = request.encoded_len() != body.len() || cluster.allows_older_etcd();
     if may_differ && body.len() <= config.max_request_bytes {
         *body = request.encode_to_vec().into();
     }

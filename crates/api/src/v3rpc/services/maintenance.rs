@@ -9,10 +9,10 @@ use etched_apply::raft_request::RequestKind;
 use etched_apply::response::ApplyResponse;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
-use etched_member::cluster::downgrade;
+use etched_member::cluster::etcd_downgrade;
 use etched_member::cluster::leader::rights;
+use etched_member::corruption::hash_with_permit;
 use etched_member::peers;
-use etched_member::repair::corruption::hash_with_permit;
 use etched_member::state::member::MemberState;
 use etched_member::store::flush::defragment;
 use etched_net::origin::CallContext;
@@ -176,28 +176,29 @@ impl Maintenance for MaintenanceService {
         let action = DowngradeAction::try_from(request.action).map_err(|_| Error::UnknownMethod)?;
         let version = match action {
             DowngradeAction::Validate => {
-                downgrade::validate(reads, cluster, &request.version).await?.short()
+                etcd_downgrade::validate(reads, cluster, &request.version).await?.short()
             }
             DowngradeAction::Enable => {
                 if let Err(error) =
-                    downgrade::enable(proposals, reads, cluster, credentials, &request.version)
+                    etcd_downgrade::enable(proposals, reads, cluster, credentials, &request.version)
                         .await
                 {
                     tracing::warn!(error = error.status().1, "reject downgrade request");
                     return Err(error.into());
                 }
-                downgrade::short_cluster_version(cluster)
+                etcd_downgrade::short_cluster_version(cluster)
             }
             DowngradeAction::Cancel => {
                 // As in etcd, it is no error to cancel a downgrade that does not exist.
-                if let Err(error) = downgrade::cancel(proposals, reads, cluster, credentials).await
+                if let Err(error) =
+                    etcd_downgrade::cancel(proposals, reads, cluster, credentials).await
                 {
                     tracing::warn!(error = error.status().1, "failed to cancel downgrade");
                     if error != Error::NoInflightDowngrade {
                         return Err(error.into());
                     }
                 }
-                downgrade::short_cluster_version(cluster)
+                etcd_downgrade::short_cluster_version(cluster)
             }
         };
         let header = Some(raft.header(reader.current_revision()));

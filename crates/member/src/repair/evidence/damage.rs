@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::history::LogHistory;
-use super::protocol::Caller;
+use crate::repair::protocol::Caller;
 use crate::state::config::Config;
 use crate::state::gate::Gate;
 

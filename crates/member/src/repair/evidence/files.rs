@@ -26,8 +26,8 @@ use serde::{Deserialize, Serialize};
 
 use super::damage::{Damage, DamageKind};
 use super::history::LogHistory;
-use super::refusal::{REPAIRS_MAX, REPAIRS_WINDOW};
-use super::removals::Removals;
+use super::removed_members::Removals;
+use crate::repair::protocol::refusal::{REPAIRS_MAX, REPAIRS_WINDOW};
 use crate::state::config::Config;
 
 /// Maximum number of repairs to remember. The oldest are dropped.

@@ -9,15 +9,15 @@ use etched_exposition::Family;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
-use super::callers::UnknownPeers;
 use super::damage::{DamageKind, DataFault};
 use super::files::{PastRepair, PeersFile};
 use super::first_contact::FirstContact;
 use super::forks::Forks;
 use super::history::LogHistory;
-use super::removals::Removals;
+use super::removed_members::Removals;
 use super::rolling::RollingHashes;
-use super::ticket::{self, JoinSecret};
+use super::unknown_peers::UnknownPeers;
+use crate::repair::protocol::ticket::{self, JoinSecret};
 use crate::state::clock;
 use crate::state::config::Config;
 

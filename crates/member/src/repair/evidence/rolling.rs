@@ -8,7 +8,7 @@
 
 use std::collections::VecDeque;
 
-use super::protocol::RollingHash;
+use crate::repair::protocol::RollingHash;
 
 /// Maximum number of entries whose hashes are kept. They take two megabytes, and cover a few seconds at the highest
 /// write rates.

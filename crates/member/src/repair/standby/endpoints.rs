@@ -6,12 +6,12 @@ use etched_exposition::Family;
 use parking_lot::Mutex;
 
 use crate::lifecycle::{Phase, Transition, WaitReason};
-use crate::repair::evidence::callers::UnknownPeers;
 use crate::repair::evidence::damage::DataFault;
 use crate::repair::evidence::files::PastRepair;
-use crate::repair::evidence::protocol::{Standby, Status};
 use crate::repair::evidence::repair_state::{metrics, render_free_space};
-use crate::repair::evidence::ticket::Ticket;
+use crate::repair::evidence::unknown_peers::UnknownPeers;
+use crate::repair::protocol::ticket::Ticket;
+use crate::repair::protocol::{Standby, Status};
 
 /// The state shared between the standby loop and the listeners.
 pub struct StandbyEndpoints {
@@ -48,7 +48,7 @@ impl StandbyEndpoints {
         *self.phase.lock()
     }
 
-    /// The response at [`STATUS`](crate::repair::evidence::protocol::STATUS).
+    /// The response at [`STATUS`](crate::repair::protocol::STATUS).
     pub fn status(&self) -> String {
         serde_json::to_string(&Status::Standby(self.standby.lock().clone())).unwrap_or_default()
     }

@@ -14,8 +14,8 @@ use etched_cluster::initial::ClusterState;
 use etched_datadir::error::StartError;
 
 use crate::repair::evidence::history::EMPTY_ORIGIN;
-use crate::repair::evidence::protocol::{ClusterView, Joined, Standby, Status};
-use crate::repair::evidence::survey::{self, Survey};
+use crate::repair::protocol::survey::{self, Survey};
+use crate::repair::protocol::{ClusterView, Joined, Standby, Status};
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::state::config::Config;
 
@@ -90,7 +90,7 @@ mod tests {
     use etched_cluster::initial::InitialMember;
 
     use super::*;
-    use crate::repair::evidence::protocol::CallError;
+    use crate::repair::protocol::CallError;
 
     fn config() -> Config {
         let member = |name: &str| InitialMember {

@@ -10,8 +10,8 @@ use crate::lifecycle::WaitReason;
 use crate::raft::interface::lost_entries::{self, LostEntries};
 use crate::repair::evidence::damage::{Damage, DamageKind, DataFault};
 use crate::repair::evidence::history::LogHistory;
-use crate::repair::evidence::protocol::{CallError, Caller, Status};
-use crate::repair::evidence::survey::{self, Survey};
+use crate::repair::protocol::survey::{self, Survey};
+use crate::repair::protocol::{CallError, Caller, Status};
 use crate::state::gate::Gate;
 
 pub(super) fn step<D: Disk>(

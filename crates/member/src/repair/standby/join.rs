@@ -7,9 +7,9 @@ use super::first_start::{self, FirstStart};
 use super::standby_state::{StandbyHost, StandbyState, Step, io};
 use crate::repair::evidence::damage::{Damage, DamageKind};
 use crate::repair::evidence::files::quarantine_pattern;
-use crate::repair::evidence::protocol::{self, Caller, ClusterView, JOIN, JoinRequest, Joined};
-use crate::repair::evidence::survey::Survey;
-use crate::repair::running::join;
+use crate::repair::help::admit;
+use crate::repair::protocol::survey::Survey;
+use crate::repair::protocol::{self, Caller, ClusterView, JOIN, JoinRequest, Joined};
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::state::clock;
 use crate::state::gate::Gate;
@@ -90,7 +90,7 @@ fn request<D: Disk>(
             .flatten()
             .map(|log_and_history| log_and_history.0.caller)
             .or(saved),
-        token: join::token_hash(config),
+        token: admit::token_hash(config),
         name: config.name.clone(),
         peer_urls: config.advertise_peer_urls.clone(),
         nonce: state.endpoints.nonce(),

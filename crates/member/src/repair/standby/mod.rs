@@ -2,7 +2,7 @@
 //! or an operator.
 //!
 //! ```text
-//! files, fault ────> survey ─┬─ a damaged store ──> store: copy the store of a peer ────────┬─> start
+//! files, fault ────> survey ─┬─ a damaged store ──> download_store, replace_store ──────────┬─> start
 //!                      ^     ├─ no usable WAL ────> join: form a cluster, or get an id ─────┤     │ fails with damage
 //!                      │     └─ intact data ──────> intact: from the running cluster? ──────┘     │
 //!                      └────────────────────────────── wait ──────────────────────────────────────┘
@@ -10,13 +10,14 @@
 //! Each round re-evaluates the current files and peer responses, so the member proceeds once the reason for waiting is
 //! gone. [`StandbyHost`] provides the ports and threads. The server and the simulator both implement it.
 
+mod await_space;
+mod download_store;
 mod endpoints;
 mod first_start;
-mod full_disk;
 mod intact;
 mod join;
+pub mod replace_store;
 mod standby_state;
-mod store;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,15 +26,15 @@ use etched_datadir::error::StartError;
 use etched_datadir::paths::{DAMAGE, OUTVOTED};
 use etched_wal::disk::Disk;
 
+use crate::corruption;
 use crate::lifecycle::{Phase, Transition, WaitReason};
 use crate::raft::interface::lost_entries;
-use crate::repair::corruption;
+use crate::repair::detect::monitor;
 use crate::repair::evidence::damage::{Damage, DamageKind, DataFault};
 use crate::repair::evidence::files::RepairFiles;
-use crate::repair::evidence::protocol::StatusRequest;
-use crate::repair::evidence::survey::{self, Survey};
-use crate::repair::evidence::ticket::JoinSecret;
-use crate::repair::running::monitor;
+use crate::repair::protocol::StatusRequest;
+use crate::repair::protocol::survey::{self, Survey};
+use crate::repair::protocol::ticket::JoinSecret;
 use crate::start::bootstrap::MemberParts;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::state::clock;
@@ -324,8 +325,8 @@ async fn step<D: Disk>(
         Some(DataFault::Damage(damage)) if damage.kind == DamageKind::Member => {
             join::step(state, survey, Some(&damage)).await
         }
-        Some(DataFault::Damage(damage)) => store::step(state, survey, &damage).await,
-        Some(DataFault::FullDisk(full_disk)) => Ok(full_disk::step(state, survey, &full_disk)),
+        Some(DataFault::Damage(damage)) => download_store::step(state, survey, &damage).await,
+        Some(DataFault::FullDisk(full_disk)) => Ok(await_space::step(state, survey, &full_disk)),
         None if state.should_auto_join() => join::step(state, survey, None).await,
         None if !state.has_log => {
             first_start::refuse_if_peers_restored(state.config, survey).map(|()| Step::Start)

@@ -14,7 +14,7 @@ use etched_cluster::version::{self, Version};
 use etched_datadir::error::StartError;
 use tokio::task::JoinSet;
 
-use crate::cluster::older_releases::{self, ClusterConditions, UnsafeRelease};
+use crate::cluster::older_etcd_releases::{self, ClusterConditions, UnsafeRelease};
 use crate::cluster::peer_versions::{downgrade_enabled, fetch_versions};
 use crate::peers::links::client::{PeerClient, PeerRequest, PeerResponse};
 use crate::start::bootstrap::initial_cluster::{ExistingCluster, InitialCluster, remote_peer_urls};
@@ -197,7 +197,7 @@ async fn is_compatible(
     let mut peer_versions = Vec::new();
     for member in others() {
         if let Some(versions) = fetch_versions(&client(member), member, timeout).await {
-            older_releases::check(&member.name, &versions.server, conditions)?;
+            older_etcd_releases::check(&member.name, &versions.server, conditions)?;
             peer_versions.push(versions);
         }
     }

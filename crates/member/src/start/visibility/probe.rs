@@ -22,7 +22,7 @@ use prost::Message as _;
 use crate::peers::links::client::{
     CLUSTER_ID, GRPC_PREFIX_BYTES, PeerClient, PeerRequest, PeerResponse,
 };
-use crate::repair::evidence::protocol::{Caller, STATUS, Status, StatusRequest};
+use crate::repair::protocol::{Caller, STATUS, Status, StatusRequest};
 use crate::state::config::Config;
 use crate::state::identity::Identity;
 
@@ -201,7 +201,7 @@ fn read_error(error: &Error) -> VoterState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::repair::evidence::protocol::{ClusterView, Standby};
+    use crate::repair::protocol::{ClusterView, Standby};
 
     const OWN: Caller = Caller { cluster_id: 7, member_id: 1 };
     const LEARNER: u64 = 4;

@@ -1,13 +1,12 @@
 //! The database file, its flush queue, and the accounting of its space.
 
-pub(crate) mod checkpoint_log;
 pub(crate) mod disk_state;
 pub(crate) mod file_sizes;
 pub mod flush_queue;
-pub(crate) mod needed_files;
 pub mod own_alarm;
 pub mod removals;
 
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -18,11 +17,9 @@ use etched_wal::NeededSegments;
 use parking_lot::Mutex;
 
 use crate::state::config::Config;
-use crate::store::database::checkpoint_log::CheckpointLog;
 use crate::store::database::disk_state::DiskState;
 use crate::store::database::file_sizes::FileSizes;
 use crate::store::database::flush_queue::FlushQueue;
-use crate::store::database::needed_files::NeededFiles;
 use crate::store::database::own_alarm::OwnAlarm;
 
 /// Typical size in the key index of one key and of one record, in bytes.
@@ -30,6 +27,25 @@ const INDEX_KEY_BYTES: usize = 96;
 const INDEX_RECORD_BYTES: usize = 32;
 /// A frozen copy of the store may retain at most the memory limit divided by this value.
 const FROZEN_COPY_DIVISOR: usize = 8;
+
+/// The WAL interface for the flusher and for defragmentation. Every call blocks. If the WAL fails, the member stops.
+pub(crate) trait CheckpointLog: Send + Sync {
+    /// Makes a commit index of at least `applied` durable. Returns false if the log is closed or has failed.
+    fn sync_commit(&self, applied: u64) -> bool;
+
+    /// Called when a durable checkpoint covers the log up to `mark`. Older files of the log are removed.
+    fn checkpointed(&self, mark: &etched_wal::SnapshotMark);
+
+    /// Called on a full disk. Waits until old WAL files are removed, then retries preallocating the next file.
+    fn free_space(&self);
+}
+
+/// The files without which the member cannot start again. `store::upkeep::directories` checks them.
+#[derive(Clone)]
+pub(crate) struct NeededFiles {
+    pub(crate) database: PathBuf,
+    pub(crate) segments: NeededSegments,
+}
 
 /// The volume sizes that a network thread last read from the file system.
 #[derive(Clone)]

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use etched_storage::{Durability, Error as StorageError, Margin};
 
-use super::{Flusher, space};
+use super::{Flusher, free_space};
 use crate::state::clock;
 use crate::store::database::disk_state::FileState;
 use crate::store::database::flush_queue::FlushStep;
@@ -97,7 +97,7 @@ impl Flusher {
             }
         }
         // As a side effect, this check returns free pages to the volume, where the WAL can use them too.
-        self.member.store.storage.has_space_for(space::NEW_RECORDS_BYTES, Margin::Data)?;
+        self.member.store.storage.has_space_for(free_space::NEW_RECORDS_BYTES, Margin::Data)?;
         self.member.store.measure_file();
         if let Some(log) = self.member.store.log() {
             log.free_space();
@@ -150,7 +150,7 @@ impl Flusher {
         }
         let storage = &self.member.store.storage;
         let disk = &self.member.store.disk;
-        let needed = space::NEW_RECORDS_BYTES + self.member.store.lease_reserve();
+        let needed = free_space::NEW_RECORDS_BYTES + self.member.store.lease_reserve();
         disk.set_records_fit(storage.has_space_for(needed, Margin::Data)?);
         if storage.has_space_for(TOMBSTONES_BYTES, Margin::Deletions)? {
             disk.on_tombstones_fit();

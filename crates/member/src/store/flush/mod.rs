@@ -20,8 +20,8 @@ mod catch_up_tests;
 pub mod defragment;
 pub mod deletions;
 mod failpoints;
+mod free_space;
 mod full_disk;
-mod space;
 #[cfg(test)]
 mod tests;
 
@@ -112,7 +112,7 @@ impl Flusher {
         self.member.store.set_lease_reserve(reserve);
         let available_bytes = self.member.space.disk_available_bytes();
         let for_data = available_bytes.saturating_sub(reserve);
-        self.member.store.flush.set_disk_capacity_bytes(space::waiting_bytes_max(for_data));
+        self.member.store.flush.set_disk_capacity_bytes(free_space::waiting_bytes_max(for_data));
         available_bytes
     }
 
@@ -177,7 +177,7 @@ impl Flusher {
         let log_bytes = step.log_bytes.max(self.log_bytes);
         let available_bytes = self.limit_waiting_bytes();
         let due = log_bytes.saturating_sub(self.checkpoint_log_bytes)
-            >= space::checkpoint_log_bytes(&self.member.config, available_bytes)
+            >= free_space::checkpoint_log_bytes(&self.member.config, available_bytes)
             || self.removals_need_checkpoint()
             || self.frees_pages
             // Checkpoint membership changes. Replaying them with a lower `--max-learners` would reject a learner that

@@ -4,8 +4,8 @@
 //! | --- | --- |
 //! | `alarm` | disarms NOSPACE when there is space again, or when its member is removed |
 //! | `shrink` | defragments a file that is mostly unused |
-//! | `history` | warns if the store is never compacted; with a gate, compacts the store near its quota |
-//! | `near_quota` | decides when and how far `history` compacts |
+//! | `history_growth` | warns if the store is never compacted; with a gate, compacts the store near its quota |
+//! | `near_quota` | decides when and how far `history_growth` compacts |
 //! | `index` | saves the key index of a large store, for a fast start |
 //! | `preload` | reads the file into a cold page cache |
 //! | `check` | reads the whole file to find damage |
@@ -17,7 +17,7 @@
 pub(crate) mod alarm;
 pub(crate) mod check;
 pub(crate) mod directories;
-pub(crate) mod history;
+pub(crate) mod history_growth;
 pub(crate) mod index;
 mod near_quota;
 pub(crate) mod preload;

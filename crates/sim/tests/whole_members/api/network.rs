@@ -14,7 +14,7 @@ use etched_member::peers::links::calls::{ChunkReceiver, PeerHttp, ResponseFuture
 use etched_member::peers::links::network::Network;
 use etched_member::peers::send_snapshot::announced_mark;
 use etched_member::raft::interface::event::Event;
-use etched_member::repair::evidence::protocol::STATUS;
+use etched_member::repair::protocol::STATUS;
 use etched_member::repair::standby::StandbyEndpoints;
 use etched_member::state::clock;
 use etched_member::state::member::MemberState;

@@ -14,13 +14,14 @@ use etched_proto::etcdserverpb as pb;
 use etched_transport::peer_urls;
 use prost::Message;
 
-use super::{donor, monitor, sender};
+use super::{donor, sender};
 use crate::cluster::member_changes;
-use crate::repair::evidence::protocol::{JoinRequest, Joined};
-use crate::repair::evidence::refusal::Refusal;
-use crate::repair::evidence::removals::Replaced;
+use crate::repair::detect::monitor;
+use crate::repair::evidence::removed_members::Replaced;
 use crate::repair::evidence::repair_state::RepairState;
-use crate::repair::evidence::survey;
+use crate::repair::protocol::refusal::Refusal;
+use crate::repair::protocol::survey;
+use crate::repair::protocol::{JoinRequest, Joined};
 use crate::state::config::Config;
 use crate::state::member::MemberState;
 
@@ -30,7 +31,7 @@ pub(crate) fn token_hash(config: &Config) -> u64 {
 }
 
 /// Handles a join request. The sender may safely retry after any step.
-pub(super) async fn admit(state: &MemberState, request: JoinRequest) -> Result<Joined, Refusal> {
+pub(super) async fn handle(state: &MemberState, request: JoinRequest) -> Result<Joined, Refusal> {
     let malformed = || Refusal::Malformed("the peer URLs are not valid".to_owned());
     let urls =
         peer_urls(&request.peer_urls).filter(|urls| !urls.is_empty()).ok_or_else(malformed)?;

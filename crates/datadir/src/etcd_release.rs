@@ -1,4 +1,4 @@
-//! The etcd release that an exported database or WAL targets.
+//! The etcd releases whose files can be read, and the release that an exported database or WAL targets.
 //!
 //! All releases store keys, leases and users the same way, but each release rejects a cluster version or downgrade
 //! target that is newer than itself. These versions are therefore lowered in both the database rows and the WAL
@@ -112,6 +112,33 @@ impl<S: Sink> Sink for VersionLoweringSink<'_, S> {
                 self.sink.pair(key, version.as_bytes())
             }
             _ => self.sink.pair(key, value),
+        }
+    }
+}
+
+/// The minor versions of etcd 3 whose data directories and snapshots can be read.
+const MINORS: std::ops::RangeInclusive<u64> = 5..=8;
+
+/// The major and minor version, if it is supported.
+pub fn supported_version(version: &str) -> Option<String> {
+    let mut parts = version.split('.');
+    let minor = parts.next().filter(|major| *major == "3").and(parts.next())?;
+    MINORS.contains(&minor.parse().ok()?).then(|| format!("3.{minor}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn versions_3_5_to_3_8_are_supported() {
+        for (version, name) in
+            [("3.5.0", "3.5"), ("3.6", "3.6"), ("3.7.0", "3.7"), ("3.8.0", "3.8")]
+        {
+            assert_eq!(supported_version(version).as_deref(), Some(name));
+        }
+        for version in ["3.4.0", "3.9.0", "4.6.0", "", "3", "3.x"] {
+            assert_eq!(supported_version(version), None, "{version}");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Verifies the sender of a store or join request by calling back its peer URL.
 
-use crate::repair::evidence::protocol::{self, STATUS, Standby, Status, StatusRequest};
-use crate::repair::evidence::refusal::Refusal;
-use crate::repair::evidence::ticket::Ticket;
+use crate::repair::protocol::refusal::Refusal;
+use crate::repair::protocol::ticket::Ticket;
+use crate::repair::protocol::{self, STATUS, Standby, Status, StatusRequest};
 use crate::state::member::MemberState;
 
 /// The status of the process at one of these URLs.

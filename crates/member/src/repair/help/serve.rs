@@ -1,4 +1,4 @@
-//! Handles the requests of [`protocol`](crate::repair::evidence::protocol) on a running member. `SECURITY.md` specifies
+//! Handles the requests of [`protocol`](crate::repair::protocol) on a running member. `SECURITY.md` specifies
 //! who may send each request.
 
 use std::net::SocketAddr;
@@ -9,15 +9,16 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::donor::{self, StoreStream};
-use super::{compare, join, promote};
+use super::{admit, promote};
 use crate::lifecycle::WaitReason;
+use crate::repair::detect::compare;
 use crate::repair::evidence::history::LogHistory;
-use crate::repair::evidence::protocol::{
+use crate::repair::protocol::refusal::Refusal;
+use crate::repair::protocol::survey;
+use crate::repair::protocol::{
     Caller, ClusterView, JOIN, PROMOTE, ROLLING_HASH, RollingRequest, STATUS, STORE, STORE_HASH,
     Status, StatusRequest, StoreHashRequest, StoreRequest,
 };
-use crate::repair::evidence::refusal::Refusal;
-use crate::repair::evidence::survey;
 use crate::state::gate::Gate;
 use crate::state::identity::Identity;
 use crate::state::member::MemberState;
@@ -47,7 +48,7 @@ pub async fn handle(
     let has_auto_join = member.config.has(Gate::AutoJoin);
     match path {
         STATUS => encode(&status(member, decode(body)?).await),
-        JOIN if has_auto_join => encode(&join::admit(member, decode(body)?).await?),
+        JOIN if has_auto_join => encode(&admit::handle(member, decode(body)?).await?),
         PROMOTE if has_auto_join => {
             let learner = decode(body)?;
             check_cluster(&member.identity, member.cluster_id, learner, None)?;

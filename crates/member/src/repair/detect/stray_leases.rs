@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::repair::evidence::protocol::{Hashed, RollingHash};
+use crate::repair::protocol::{Hashed, RollingHash};
 
 /// The peers whose leases have matched the local ones, and the peers for which a difference was logged. Both maps are
 /// keyed by member id, and hold the nonce of the peer's process.

@@ -15,8 +15,8 @@ use tokio::sync::mpsc;
 
 use super::sender;
 use crate::peers::send_snapshot;
-use crate::repair::evidence::protocol::{self, StoreRequest};
-use crate::repair::evidence::refusal::Refusal;
+use crate::repair::protocol::refusal::Refusal;
+use crate::repair::protocol::{self, StoreRequest};
 use crate::state::cluster::SharedCluster;
 use crate::state::member::MemberState;
 
@@ -25,7 +25,7 @@ const CHANNEL_CAPACITY: usize = 8;
 
 /// A store transfer in progress.
 pub struct StoreStream {
-    /// The value of the header [`MARK`](crate::repair::evidence::protocol::MARK).
+    /// The value of the header [`MARK`](crate::repair::protocol::MARK).
     pub mark: String,
     pub chunks: mpsc::Receiver<io::Result<Bytes>>,
 }

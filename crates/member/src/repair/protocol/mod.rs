@@ -3,6 +3,10 @@
 //! etcd responds with 404. A rejected request gets status 409 and a one-sentence reason. A rolling upgrade from the
 //! previous release must work, so a new field needs a default, and every field that it reads is still sent.
 
+pub mod refusal;
+pub mod survey;
+pub mod ticket;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -13,10 +17,10 @@ use http::StatusCode;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::history::LogHistory;
-use super::removals::Removals;
-use super::ticket::Ticket;
 use crate::peers::links::client::{PeerClient, PeerRequest};
+use crate::repair::evidence::history::LogHistory;
+use crate::repair::evidence::removed_members::Removals;
+use crate::repair::protocol::ticket::Ticket;
 
 /// All paths begin with this.
 pub const PREFIX: &str = "/etched/";

@@ -7,15 +7,15 @@ use etched_wal::SnapshotMark;
 use etched_wal::disk::Disk;
 use http::StatusCode;
 
+use super::replace_store::{LocalLog, Replacement};
 use super::standby_state::{StandbyHost, StandbyState, Step, io};
 use crate::lifecycle::Transition;
 use crate::peers::links::client::{PeerClient, PeerRequest};
 use crate::peers::receive_snapshot::IncomingSnapshot;
 use crate::raft::interface::lost_entries::{self, LostEntries};
 use crate::repair::evidence::damage::{Damage, DamageKind};
-use crate::repair::evidence::protocol::{self, CallError, ClusterView, MARK, STORE, StoreRequest};
-use crate::repair::evidence::survey::Survey;
-use crate::repair::running::store::{LocalLog, Replacement};
+use crate::repair::protocol::survey::Survey;
+use crate::repair::protocol::{self, CallError, ClusterView, MARK, STORE, StoreRequest};
 use crate::state::clock;
 
 /// Maximum number of failed transfers from one donor before the local member exits.

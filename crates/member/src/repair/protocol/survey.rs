@@ -5,13 +5,13 @@ use std::time::Duration;
 use etched_cluster::member::Member;
 use futures_util::future::join_all;
 
-use super::damage::FullDisk;
-use super::files::PeersFile;
-use super::history::LogHistory;
-use super::protocol::{
+use crate::peers::links::client::{PeerClient, PeerRequest};
+use crate::repair::evidence::damage::FullDisk;
+use crate::repair::evidence::files::PeersFile;
+use crate::repair::evidence::history::LogHistory;
+use crate::repair::protocol::{
     self, CallError, Caller, ClusterView, STATUS, Standby, Status, StatusRequest,
 };
-use crate::peers::links::client::{PeerClient, PeerRequest};
 use crate::state::config::Config;
 
 /// Returns the URLs of each peer: from the saved membership if there is one, otherwise from `--initial-cluster`.

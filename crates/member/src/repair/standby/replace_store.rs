@@ -26,7 +26,7 @@ use crate::peers::receive_snapshot::{IncomingSnapshot, StoreBuilder};
 use crate::repair::evidence::damage::{Damage, DamageKind};
 use crate::repair::evidence::files::{RepairFiles, quarantine_pattern};
 use crate::repair::evidence::history::{EMPTY_ORIGIN, FIRST_TERM, LogHistory};
-use crate::repair::evidence::protocol::Caller;
+use crate::repair::protocol::Caller;
 use crate::state::config::Config;
 
 /// The WAL of a member that is not running.

@@ -19,17 +19,17 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
-use super::verdict::{HashVote, HashVoteOutcome, tally};
+use super::hash_votes::{HashVote, HashVoteOutcome, tally};
+use super::stray_leases::StrayLeases;
 use crate::apply::hasher::EMPTY_STATE;
-use crate::repair::corruption::spawn_with_permit;
+use crate::corruption::spawn_with_permit;
 use crate::repair::evidence::damage::{Damage, DamageKind, DataFault};
-use crate::repair::evidence::protocol::{
+use crate::repair::evidence::repair_state::RepairState;
+use crate::repair::protocol::refusal::Refusal;
+use crate::repair::protocol::{
     self, CallError, Hashed, ROLLING_HASH, RollingHash, RollingRequest, STORE_HASH, StoreHash,
     StoreHashRequest,
 };
-use crate::repair::evidence::refusal::Refusal;
-use crate::repair::evidence::repair_state::RepairState;
-use crate::repair::stray_leases::StrayLeases;
 use crate::state::clock;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
@@ -47,7 +47,7 @@ const UNSUPPORTED_TTL: Duration = Duration::from_secs(30);
 const STORE_HASH_TIMEOUT: Duration = Duration::from_mins(30);
 
 /// Handles a peer's request for the hash of a range of entries.
-pub(super) async fn rolling_hash(repair: &RepairState, from: u64, to: u64) -> Hashed<RollingHash> {
+pub(crate) async fn rolling_hash(repair: &RepairState, from: u64, to: u64) -> Hashed<RollingHash> {
     for _ in 0..10 {
         if repair.hashes.lock().last() >= to {
             break;
@@ -61,7 +61,7 @@ pub(super) async fn rolling_hash(repair: &RepairState, from: u64, to: u64) -> Ha
 ///
 /// # Errors
 /// Fails if the hash at `revision` cannot be computed.
-pub(super) async fn store_hash(
+pub(crate) async fn store_hash(
     state: &Arc<MemberState>,
     revision: i64,
 ) -> Result<Hashed<StoreHash>, Refusal> {

@@ -43,7 +43,7 @@ pub(crate) enum Prepared {
 }
 
 /// Checks the requests and entries that older members may apply differently.
-pub(crate) struct OlderMembers {
+pub(crate) struct OlderEtcd {
     pub(crate) config: Arc<Config>,
     pub(crate) cluster: SharedCluster,
     pub(crate) auth: Arc<Auth>,
@@ -52,11 +52,11 @@ pub(crate) struct OlderMembers {
     pub(crate) repair: Arc<RepairState>,
 }
 
-impl OlderMembers {
+impl OlderEtcd {
     /// Returns whether requests are checked before they are proposed. During an alarm, rejected requests would
     /// otherwise fill every WAL, even on a member whose disk is full.
     pub(crate) fn checks_before_proposal(&self) -> bool {
-        self.cluster.allows_older_members() || self.cluster.has_nospace_alarm()
+        self.cluster.allows_older_etcd() || self.cluster.has_nospace_alarm()
     }
 
     /// Checks a request before it is proposed. Rejects it if apply would, and otherwise builds an entry that has the
@@ -95,7 +95,7 @@ impl OlderMembers {
                 continue;
             }
             return Ok(
-                match (refusal, guard(&request).filter(|_| self.cluster.allows_older_members())) {
+                match (refusal, guard(&request).filter(|_| self.cluster.allows_older_etcd())) {
                     (Some(error), _) => Prepared::Refused(error),
                     (None, None) => Prepared::Entry { data, has_guard: false },
                     (None, Some(guard)) => {
@@ -117,7 +117,7 @@ impl OlderMembers {
     /// Called when apply rejects an entry. Triggers a hash comparison, or logs an error, if an older member may have
     /// applied the entry.
     pub(crate) fn check_disputed_refusal(&self, entry: &Entry, caller: &Caller, error: Error) {
-        if !self.cluster.allows_older_members() {
+        if !self.cluster.allows_older_etcd() {
             return;
         }
         let decoded = raft_request::decode(entry.data.clone()).ok();

@@ -7,7 +7,7 @@ use etched_wal::disk::Disk;
 use super::standby_state::{StandbyHost, StandbyState, Step, Wait};
 use crate::lifecycle::WaitReason;
 use crate::repair::evidence::damage::FullDisk;
-use crate::repair::evidence::survey::Survey;
+use crate::repair::protocol::survey::Survey;
 use crate::state::clock;
 
 /// The member starts when a volume has gained this much free space.

@@ -14,8 +14,8 @@ use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 use crate::repair::evidence::damage::DataFault;
 use crate::repair::evidence::files::{PeersFile, RepairFiles};
 use crate::repair::evidence::history::{EMPTY_ORIGIN, LogHistory, UNRECORDED_ORIGIN};
-use crate::repair::evidence::protocol::StatusRequest;
-use crate::repair::evidence::survey::Survey;
+use crate::repair::protocol::StatusRequest;
+use crate::repair::protocol::survey::Survey;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
@@ -149,7 +149,7 @@ async fn learn_origin(member: &MemberState) {
 ///
 /// # Errors
 /// Fails if the local member has no quorum, because it may then not belong to the peers' cluster.
-pub(super) async fn learn_from_peers(member: &MemberState) -> Result<(), Error> {
+pub(crate) async fn learn_from_peers(member: &MemberState) -> Result<(), Error> {
     member.reads.wait_for_linearizable_read().await?;
     let survey = survey_members(member).await;
     let own = member.identity.history();

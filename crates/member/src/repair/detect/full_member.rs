@@ -19,7 +19,7 @@ use prost::Message as _;
 use super::monitor;
 use crate::repair::evidence::damage::{DataFault, FullDisk};
 use crate::repair::evidence::files::RepairFiles;
-use crate::repair::evidence::survey::Survey;
+use crate::repair::protocol::survey::Survey;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 use crate::store::upkeep::alarm;

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use crate::peers;
 use crate::repair::evidence::damage::{Damage, DamageKind, DataFault};
 use crate::repair::evidence::first_contact::Standing;
-use crate::repair::evidence::survey;
+use crate::repair::protocol::survey;
 use crate::state::member::MemberState;
 
 /// Passes the held messages to raft, or stops the member. Returns when the member has applied an entry of a leader.

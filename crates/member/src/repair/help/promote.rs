@@ -14,11 +14,11 @@ use etched_cluster::member::Member;
 use etched_proto::etcdserverpb as pb;
 use http::HeaderValue;
 
-use super::{join, sender};
+use super::{admit, sender};
 use crate::cluster::leader;
 use crate::cluster::member_changes;
-use crate::repair::evidence::protocol::{self, ClusterView, PROMOTE, Status};
-use crate::repair::evidence::refusal::Refusal;
+use crate::repair::protocol::refusal::Refusal;
+use crate::repair::protocol::{self, ClusterView, PROMOTE, Status};
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
@@ -53,7 +53,7 @@ pub(super) async fn for_learner(member: &MemberState, id: u64) -> Result<(), Ref
         return Err(Error::PermissionDenied.into());
     }
     promote_via_leader(member, id, None).await?;
-    join::audit(member, "MemberPromote", &pb::MemberPromoteRequest { id }, &());
+    admit::audit(member, "MemberPromote", &pb::MemberPromoteRequest { id }, &());
     Ok(())
 }
 

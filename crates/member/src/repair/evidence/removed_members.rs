@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::refusal::{REPAIRS_MAX, REPAIRS_WINDOW, Refusal};
+use crate::repair::protocol::refusal::{REPAIRS_MAX, REPAIRS_WINDOW, Refusal};
 
 /// Maximum number of removals to remember. The oldest are dropped.
 const REMOVALS_MAX: usize = 64;
