@@ -12,7 +12,7 @@ use std::str::FromStr;
 
 use tracing::warn;
 
-use crate::flags::old::{self, OldSetting, Successor};
+use crate::flags::old_etcd::{self, OldSetting, Successor};
 use crate::flags::{self, Flag, Kind};
 use crate::values::{StrayKey, Value, ValueOrigin, Values, parse_origins, parse_set, parse_urls};
 use crate::yaml::Node;
@@ -155,7 +155,7 @@ fn collect_keys(node: &Node, path: &[String], keys: &mut Vec<StrayKey>) {
 fn take_old_keys(root: &mut Node, values: &mut Values) {
     let Node::Map(entries) = root else { return };
     entries.retain(|key, node| {
-        let Some(successor) = old::successor(&key.to_ascii_lowercase()) else { return true };
+        let Some(successor) = old_etcd::successor(&key.to_ascii_lowercase()) else { return true };
         let Some(mut text) = node.as_argument() else { return *node != Node::Null };
         if matches!(
             (successor, node),

@@ -14,7 +14,7 @@ use etched_server::RootPassword;
 use tracing::{info, warn};
 
 use crate::feature_gates::FeatureGates;
-use crate::flags::old::{self, OldSetting};
+use crate::flags::old_etcd::{self, OldSetting};
 use crate::flags::{self, Flag};
 use crate::values::{ValueOrigin, Values};
 use etched_cli::go_values::{self, ValueError, quote};
@@ -156,7 +156,7 @@ pub fn apply(environment: &Environment, values: &mut Values) -> Result<(), Envir
     environment.retain(|name, _| name != ROOT_PASSWORD && name != ROOT_PASSWORD_FILE);
     for (name, text) in environment {
         let Some(flag) = name.strip_prefix("ETCD_") else { continue };
-        match old::successor(&flag.to_ascii_lowercase().replace('_', "-")) {
+        match old_etcd::successor(&flag.to_ascii_lowercase().replace('_', "-")) {
             Some(_) if text.is_empty() => {}
             Some(successor) => values.add_old(OldSetting { name, successor, text }),
             None => warn!("environment-variable" = name, "unrecognized environment variable"),

@@ -18,7 +18,7 @@ pub mod environment;
 pub mod feature_gates;
 pub mod flags;
 mod ignored;
-pub mod old_settings;
+pub mod old_etcd_settings;
 pub mod review;
 pub mod settings;
 pub mod sources;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::feature_gates::FeatureGates;
-use crate::flags::old::OldSetting;
+use crate::flags::old_etcd::OldSetting;
 use crate::flags::{self, Flag, Kind};
 use etched_cli::go_values::{GoDuration, ValueError, parse_bool, parse_signed, parse_unsigned};
 use etched_cli::urls::Url;

@@ -20,7 +20,7 @@ use etched_config::environment::{self, Environment, EnvironmentError};
 use etched_config::settings::{Logging, Settings, SettingsError, logging};
 use etched_config::sources::{SourceError, merge_sources};
 use etched_config::values::Values;
-use etched_config::{flags, old_settings};
+use etched_config::{flags, old_etcd_settings};
 use etched_logging::{Level, LogSubscriber, Options, Output};
 
 /// Runs the command, and returns its exit code.
@@ -179,8 +179,8 @@ impl Failure {
 }
 
 fn translate_old_settings(mut values: Values) -> Result<Values, Failure> {
-    let data = old_settings::ExistingData::detect(&values);
-    old_settings::translate(&mut values, data, try_setting).map_err(Failure::OldSetting)?;
+    let data = old_etcd_settings::ExistingData::detect(&values);
+    old_etcd_settings::translate(&mut values, data, try_setting).map_err(Failure::OldSetting)?;
     Ok(values)
 }
 

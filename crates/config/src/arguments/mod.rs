@@ -4,7 +4,7 @@ pub mod hints;
 
 use std::fmt;
 
-use crate::flags::old::{self, OldSetting};
+use crate::flags::old_etcd::{self, OldSetting};
 use crate::flags::{Flag, Kind, find};
 use crate::values::{ValueOrigin, Values};
 use etched_cli::go_values::{ValueError, quote};
@@ -106,8 +106,8 @@ pub fn parse(arguments: &[String], values: &mut Values) -> Result<Vec<String>, A
                 rest.next().cloned().ok_or_else(|| ArgumentError::NeedsArgument(name.to_owned()))
             }
         };
-        if let Some(successor) = old::successor(name) {
-            let text = value(old::is_switch(name))?;
+        if let Some(successor) = old_etcd::successor(name) {
+            let text = value(old_etcd::is_switch(name))?;
             values.add_old(OldSetting { name: format!("--{name}"), successor, text });
             continue;
         }
@@ -145,5 +145,5 @@ fn is_secret_flag(word: &str) -> bool {
     // The path of a v2 discovery URL is the cluster's token.
     word.starts_with('-')
         && (find(name).is_some_and(Flag::is_secret)
-            || old::successor(name) == Some(old::Successor::V2Discovery))
+            || old_etcd::successor(name) == Some(old_etcd::Successor::V2Discovery))
 }

@@ -5,7 +5,7 @@
 
 mod clustering;
 mod member;
-pub mod old;
+pub mod old_etcd;
 mod operation;
 mod security;
 

@@ -2,7 +2,7 @@
 
 use etched_cli::spelling::nearest;
 
-use crate::flags::{self, Flag, old};
+use crate::flags::{self, Flag, old_etcd};
 
 const SECTIONS: [&str; 2] = ["client-transport-security", "peer-transport-security"];
 
@@ -19,8 +19,8 @@ pub(super) enum Setting {
 pub(super) fn of_variable(variable: &str) -> Option<Setting> {
     let name = dashed(variable);
     let name = name.strip_prefix("etcd-").or_else(|| name.strip_prefix("etched-"))?;
-    // `old_settings` handles the names of older releases.
-    if old::successor(name).is_some() {
+    // `old_etcd_settings` handles the names of older releases.
+    if old_etcd::successor(name).is_some() {
         return None;
     }
     // Bitnami's image turns variables with the prefix `ETCD_CFG_` into a config file.

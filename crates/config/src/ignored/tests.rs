@@ -1,6 +1,6 @@
 //! Tests of the ignored settings that prevent a start, and of those that must not.
 
-use crate::old_settings::{ExistingData, translate};
+use crate::old_etcd_settings::{ExistingData, translate};
 use crate::settings::{Settings, logging};
 use crate::values::Values;
 use crate::{arguments, sources};

@@ -9,7 +9,7 @@ use super::invocation::Invocation;
 use super::words::is_server;
 use super::{compose, unit, variables, words};
 use crate::environment::Environment;
-use crate::flags::{self, old};
+use crate::flags::{self, old_etcd};
 use crate::yaml::Node;
 
 const UNKNOWN: &str = "it contains no setting of etcd: it is not a config file, environment file, static pod manifest, systemd unit or Compose file";
@@ -39,7 +39,7 @@ fn among_other_lines(text: &str) -> Option<Environment> {
 
 fn is_config_key(key: &str) -> bool {
     let key = key.to_ascii_lowercase();
-    old::successor(&key).is_some()
+    old_etcd::successor(&key).is_some()
         || flags::all()
             .filter_map(|flag| flag.yaml?.split('.').next())
             .any(|known_key| known_key == key)

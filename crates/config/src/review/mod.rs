@@ -21,7 +21,7 @@ use tracing::field::Field;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
 use crate::flags::{self, Group};
-use crate::old_settings::{self, ExistingData};
+use crate::old_etcd_settings::{self, ExistingData};
 use crate::settings::{Logging, Settings, logging};
 use crate::values::Values;
 use crate::{arguments, environment, feature_gates, sources};
@@ -98,8 +98,8 @@ fn check(
     let merged = sources::merge_sources(values, &invocation.environment);
     let mut values = merged.map_err(|error| error.to_string())?;
     review.etched_only = etched_only_settings(Some(&values));
-    let serves_v2 = old_settings::enables_v2(values.clone());
-    old_settings::translate(&mut values, ExistingData::Etcd, |_, _| Ok(()))?;
+    let serves_v2 = old_etcd_settings::enables_v2(values.clone());
+    old_etcd_settings::translate(&mut values, ExistingData::Etcd, |_, _| Ok(()))?;
     let settings = logging(&values).and_then(|logging| Settings::new(&values, logging));
     let Settings { config, logging, .. } = settings.map_err(|error| error.to_string())?;
     review.refused.extend(missing_log_directory(invocation, &logging));

@@ -4,6 +4,6 @@ mod completion;
 mod config_file;
 mod flag_reference;
 mod hints;
-mod old_settings;
+mod old_etcd_settings;
 mod settings;
 mod texts;

@@ -22,7 +22,7 @@ use tracing::subscriber::NoSubscriber;
 use tracing::warn;
 
 use crate::feature_gates::FeatureGates;
-use crate::flags::old::{OldSetting, Successor};
+use crate::flags::old_etcd::{OldSetting, Successor};
 use crate::flags::{self, Flag};
 use crate::settings::{Settings, logging};
 use crate::values::{ValueOrigin, Values, default_value};
