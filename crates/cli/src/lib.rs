@@ -4,7 +4,6 @@
 pub mod cobra;
 pub mod completion;
 pub mod go_values;
-pub mod initial_cluster;
 pub mod manual;
 pub mod secrets;
 pub mod spelling;

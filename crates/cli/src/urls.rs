@@ -130,7 +130,7 @@ impl fmt::Display for Url {
 }
 
 /// Calls `parse`, and keeps credentials out of its error. The parser would quote a part of a malformed password.
-pub(crate) fn with_safe_error<T>(
+pub fn with_safe_error<T>(
     text: &str,
     parse: impl Fn(&str) -> Result<T, UrlError>,
 ) -> Result<T, UrlError> {

@@ -3,9 +3,9 @@
 //! These settings apply only to an empty data directory. A member that has data loads the membership from its data
 //! directory, and etcd then ignores these settings. They are therefore evaluated only when the data directory is empty.
 
-use etched_cli::initial_cluster::{BootstrapError, InitialCluster};
 use etched_server::{ClusterState, find_members};
 
+use crate::initial_cluster::{BootstrapError, InitialCluster};
 use crate::settings::Settings;
 
 /// Looks up the SRV records of `--discovery-srv`, if it is set, and stores the members found as `--initial-cluster`.

@@ -18,6 +18,7 @@ pub mod environment;
 pub mod feature_gates;
 pub mod flags;
 mod ignored;
+pub mod initial_cluster;
 pub mod old_etcd_settings;
 pub mod review;
 pub mod settings;

@@ -4,7 +4,6 @@ use std::net::UdpSocket;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use etched_cli::initial_cluster::InitialCluster;
 use etched_server::{
     AuthConfig, AutoCompaction, ClusterState, Config, Discovery, DnsDiscovery, Feature,
     InitialMember, Listen, ListenAddress, Tls, TlsInfo, TlsVersion, TokenKind, TracingConfig,
@@ -12,6 +11,7 @@ use etched_server::{
 use tracing::{info, warn};
 
 use super::{Logging, Settings, SettingsError, Urls};
+use crate::initial_cluster::InitialCluster;
 use crate::values::{Allowed, ValueOrigin, Values};
 use etched_cli::go_values::GoDuration;
 use etched_cli::urls::{Url, join};

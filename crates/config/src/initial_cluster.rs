@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use etched_cli::go_values::quote;
+use etched_cli::urls::{Url, UrlError, join, with_safe_error};
 use etched_cluster::initial::InitialMember;
-
-use crate::go_values::quote;
-use crate::urls::{Url, UrlError, join};
 
 /// Peer URLs by member name; URLs sorted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,7 +67,7 @@ impl InitialCluster {
     /// # Errors
     /// [`UrlError`] for the first invalid URL.
     pub fn parse(text: &str) -> Result<Self, UrlError> {
-        crate::urls::with_safe_error(text, Self::parse_pairs)
+        with_safe_error(text, Self::parse_pairs)
     }
 
     fn parse_pairs(text: &str) -> Result<Self, UrlError> {
