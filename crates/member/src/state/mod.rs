@@ -1,4 +1,4 @@
-//! The settings, the clock, and the shared state of a member, with one module per subject. This module starts no work.
+//! The clock and the shared state of a member, with one module per subject. This module starts no work.
 
 pub mod alarms;
 pub mod background;
@@ -6,9 +6,7 @@ pub mod backlog;
 pub mod blocking;
 pub mod clock;
 pub mod cluster;
-pub mod config;
 mod encoder;
-pub mod gate;
 pub mod identity;
 pub mod member;
 mod on_cancel;
@@ -17,3 +15,6 @@ pub mod reads;
 pub mod request_id;
 pub mod space;
 pub(crate) mod timeouts;
+
+pub use etched_settings as config;
+pub use etched_settings as gate;

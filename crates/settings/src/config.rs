@@ -1,7 +1,4 @@
-//! The settings of a member, with their defaults.
-//!
-//! The server binary validates etcd's flags and builds a [`Config`] from them. A program that embeds a member builds
-//! its own [`Config`]. This module does not validate the values.
+//! [`Config`] and the types of its fields.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -10,11 +7,10 @@ use std::time::Duration;
 
 use etched_authentication::AuthConfig;
 use etched_cluster::initial::{ClusterState, Discovery, InitialMember};
+use etched_datadir::paths::Paths;
 use etched_tls::TlsInfo;
 
-use etched_datadir::paths::Paths;
-
-use crate::state::gate::Gate;
+use crate::gate::Gate;
 
 /// The default maximum size of the store in bytes, as in etcd.
 pub const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
@@ -57,7 +53,7 @@ impl Listen {
     }
 
     /// Whether this is a TCP address on the loopback interface.
-    pub(crate) fn is_loopback(&self) -> bool {
+    pub fn is_loopback(&self) -> bool {
         self.host().is_some_and(|host| {
             host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
         })
@@ -144,7 +140,11 @@ impl RootPassword {
         Self(Err(reason))
     }
 
-    pub(crate) fn read(&self) -> Result<&str, &str> {
+    /// Returns the password.
+    ///
+    /// # Errors
+    /// The reason why it could not be read.
+    pub fn read(&self) -> Result<&str, &str> {
         self.0.as_deref().map_err(String::as_str)
     }
 }
@@ -393,13 +393,13 @@ impl Config {
     }
 
     /// Returns the number of log entries retained for lagging members.
-    pub(crate) fn kept_entries(&self, is_single_member: bool) -> u64 {
+    pub fn kept_entries(&self, is_single_member: bool) -> u64 {
         if is_single_member { 0 } else { self.snapshot_catch_up_entries as u64 }
     }
 
     /// Returns how many bytes of entries a leader retains for an absent member. If the operator has configured a number
     /// of entries, that number applies instead.
-    pub(crate) fn backlog_bytes_max(&self) -> usize {
+    pub fn backlog_bytes_max(&self) -> usize {
         let is_default = self.snapshot_catch_up_entries == CATCH_UP_ENTRIES_DEFAULT;
         if is_default && self.has(Gate::KeepLogForAbsentMembers) { BACKLOG_BYTES_MAX } else { 0 }
     }
@@ -415,7 +415,7 @@ impl Config {
     }
 
     /// The first members of the cluster. There is at least one.
-    pub(crate) fn first_members(&self) -> Vec<InitialMember> {
+    pub fn first_members(&self) -> Vec<InitialMember> {
         if !self.initial_cluster.is_empty() {
             return self.initial_cluster.clone();
         }
@@ -448,7 +448,8 @@ impl Config {
     }
 }
 
-pub(crate) fn wal_options(config: &Config) -> etched_wal::Options {
+/// Returns the options of the member's WAL.
+pub fn wal_options(config: &Config) -> etched_wal::Options {
     etched_wal::Options {
         segment_bytes: config.log_segment_bytes,
         sync: !config.unsafe_no_fsync,
