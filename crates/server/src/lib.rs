@@ -40,9 +40,6 @@ mod join_cluster;
 mod limits;
 mod listen;
 mod memory_limit;
-#[cfg(target_os = "linux")]
-mod memory_lock;
-mod preflight;
 mod receive_buffer;
 mod repair;
 mod run;
@@ -52,7 +49,6 @@ mod service_tests;
 mod stall_tests;
 #[cfg(test)]
 mod stop_tests;
-mod system;
 mod tls_settings;
 // The recorded counts are for a debug build, and optimisation would change them.
 #[cfg(all(test, debug_assertions))]

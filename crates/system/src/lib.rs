@@ -15,6 +15,9 @@
 mod cgroup;
 mod file_thread;
 mod go_variables;
+mod memory;
+#[cfg(target_os = "linux")]
+mod memory_lock;
 #[cfg(target_os = "linux")]
 mod only_handle;
 mod page_cache;
