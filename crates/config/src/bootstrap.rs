@@ -3,7 +3,8 @@
 //! These settings apply only to an empty data directory. A member that has data loads the membership from its data
 //! directory, and etcd then ignores these settings. They are therefore evaluated only when the data directory is empty.
 
-use etched_server::{ClusterState, find_members};
+use etched_client::srv::dns::find_members;
+use etched_cluster::initial::ClusterState;
 
 use crate::initial_cluster::{BootstrapError, InitialCluster};
 use crate::settings::Settings;

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use etched_server::RootPassword;
+use etched_settings::{JoinSecret, RootPassword};
 use tracing::{info, warn};
 
 use crate::feature_gates::FeatureGates;
@@ -77,9 +77,9 @@ pub fn from_process() -> Environment {
 
 /// Returns the secret that a member needs to join with the `AutoJoin` feature gate. Surrounding whitespace and a byte
 /// order mark are stripped, because Kubernetes fills variables from files.
-pub fn join_secret(environment: &Environment) -> Option<String> {
+pub fn join_secret(environment: &Environment) -> Option<JoinSecret> {
     let secret = environment.get("ETCHED_JOIN_SECRET")?.trim_start_matches('\u{feff}').trim();
-    (!secret.is_empty()).then(|| secret.to_owned())
+    (!secret.is_empty()).then(|| JoinSecret::new(secret))
 }
 
 /// Returns the path in `ETCD_CONFIG_FILE`, if it is set.

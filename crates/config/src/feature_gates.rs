@@ -3,34 +3,26 @@
 use std::fmt;
 
 use etched_cli::go_values::{NumberError, ValueError, parse_bool};
-use etched_server::Gate;
+use etched_settings::{Gate, Gates};
 
-const GATES: &[Gate] = Gate::ALL;
-
-/// Which gates are on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The gates that `--feature-gates` selects.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FeatureGates {
-    enabled: [bool; GATES.len()],
+    /// The state of each gate.
+    pub states: Gates,
     /// Whether each gate was set explicitly.
-    is_explicit: [bool; GATES.len()],
-    /// Whether `AllAlpha` and `AllBeta` are set.
-    stages: [bool; 2],
-}
-
-impl Default for FeatureGates {
-    fn default() -> Self {
-        Self {
-            enabled: std::array::from_fn(|at| GATES[at].is_on_by_default()),
-            is_explicit: [false; GATES.len()],
-            stages: [false; 2],
-        }
-    }
+    is_explicit: [bool; Gate::ALL.len()],
 }
 
 impl FeatureGates {
     /// Whether a gate is on.
     pub const fn is_on(&self, gate: Gate) -> bool {
-        self.enabled[gate as usize]
+        self.states.is_on(gate)
+    }
+
+    /// Whether a list has named this gate.
+    pub const fn is_explicit(&self, gate: Gate) -> bool {
+        self.is_explicit[gate as usize]
     }
 
     /// Applies a list such as `LeaseCheckpoint=true,AllBeta=false`.
@@ -49,68 +41,40 @@ impl FeatureGates {
             let value = value.trim();
             let enabled = parse_bool(value).map_err(|error| invalid_switch(name, value, error))?;
             match name {
-                "AllAlpha" => self.set_stage(false, enabled),
-                "AllBeta" => self.set_stage(true, enabled),
+                "AllAlpha" => self.states.set_all_alpha(enabled),
+                "AllBeta" => self.states.set_all_beta(enabled),
                 _ => {
-                    let at = GATES.iter().position(|gate| gate.name() == name);
                     let unknown = || ValueError(format!("unrecognized feature gate: {name}"));
-                    explicit.push((at.ok_or_else(unknown)?, enabled));
+                    explicit.push((Gate::named(name).ok_or_else(unknown)?, enabled));
                 }
             }
         }
-        for (at, enabled) in explicit {
-            self.enabled[at] = enabled;
-            self.is_explicit[at] = true;
+        for (gate, enabled) in explicit {
+            self.states.set(gate, enabled);
+            self.is_explicit[gate as usize] = true;
         }
         Ok(self)
     }
 
     /// Returns the list of gates that are set explicitly in `base` but not in `self`.
     pub fn inherited_from(&self, base: &Self) -> String {
-        let missing = (0..GATES.len()).filter(|at| base.is_explicit[*at] && !self.is_explicit[*at]);
-        missing
-            .map(|at| format!("{}={}", GATES[at].name(), base.enabled[at]))
-            .collect::<Vec<_>>()
-            .join(",")
-    }
-
-    /// Returns the gates that differ from their defaults.
-    pub fn changed(&self) -> impl Iterator<Item = (Gate, bool)> {
-        let enabled = self.enabled;
-        GATES
-            .iter()
-            .copied()
-            .zip(enabled)
-            .filter(|(gate, enabled)| gate.is_on_by_default() != *enabled)
-    }
-
-    /// Returns `(name, is_beta, is_on)` for `AllAlpha`, `AllBeta` and every gate.
-    pub fn all(&self) -> impl Iterator<Item = (&'static str, bool, bool)> {
-        let stages = [("AllAlpha", false, self.stages[0]), ("AllBeta", true, self.stages[1])];
-        let gates = GATES
-            .iter()
-            .zip(self.enabled)
-            .map(|(gate, enabled)| (gate.name(), gate.is_beta(), enabled));
-        stages.into_iter().chain(gates)
-    }
-
-    fn set_stage(&mut self, beta: bool, enabled: bool) {
-        self.stages[usize::from(beta)] = enabled;
-        for (gate, state) in GATES.iter().zip(&mut self.enabled) {
-            if gate.is_of_etcd() && gate.is_beta() == beta {
-                *state = enabled;
-            }
-        }
+        let gates = Gate::ALL.iter().copied();
+        let missing = gates.filter(|gate| base.is_explicit(*gate) && !self.is_explicit(*gate));
+        list(missing.map(|gate| (gate, base.is_on(gate))))
     }
 }
 
 impl fmt::Display for FeatureGates {
     /// Formats the non-default gates as a list that [`FeatureGates::with`] accepts.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let list: Vec<_> =
-            self.changed().map(|(gate, enabled)| format!("{}={enabled}", gate.name())).collect();
-        formatter.write_str(&list.join(","))
+        formatter.write_str(&list(self.states.changed()))
     }
+}
+
+fn list(states: impl Iterator<Item = (Gate, bool)>) -> String {
+    let items: Vec<_> =
+        states.map(|(gate, enabled)| format!("{}={enabled}", gate.name())).collect();
+    items.join(",")
 }
 
 fn invalid_switch(name: &str, value: &str, error: NumberError) -> ValueError {
@@ -125,8 +89,8 @@ mod tests {
     #[test]
     fn only_beta_gates_and_compact_hash_check_are_on_by_default() {
         let gates = FeatureGates::default();
-        for gate in GATES {
-            let enabled = gate.is_beta() || gate.name() == "CompactHashCheck";
+        for gate in Gate::ALL {
+            let enabled = gate.is_beta() || *gate == Gate::CompactHashCheck;
             assert_eq!(gates.is_on(*gate), enabled, "{}", gate.name());
         }
         assert_eq!(gates.to_string(), "");

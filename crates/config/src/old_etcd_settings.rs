@@ -16,12 +16,11 @@
 use std::path::{Path, PathBuf};
 
 use etched_cli::go_values::{parse_bool, quote};
-use etched_server::{Offline, store_file};
+use etched_datadir::offline::{Offline, store_file};
 use tracing::dispatcher::{self, Dispatch};
 use tracing::subscriber::NoSubscriber;
 use tracing::warn;
 
-use crate::feature_gates::FeatureGates;
 use crate::flags::old_etcd::{OldSetting, Successor};
 use crate::flags::{self, Flag};
 use crate::settings::{Settings, logging};
@@ -187,15 +186,12 @@ fn apply(old: &OldSetting, values: &mut Values, data: ExistingData) -> Result<St
         Successor::Debug if old.is_flag() && is_on()? => (flag("log-level"), "debug"),
         Successor::Debug => return no_effect("--log-level chooses the level"),
         Successor::Gate(gate) => {
-            let requested = FeatureGates::default().with(&format!("{gate}={}", is_on()?));
-            return match values
-                .gates()
-                .inherited_from(&requested.expect("the feature gate is in the gate table"))
-                .as_str()
-            {
-                "" => no_effect(&format!("the feature gate {gate} is set too")),
-                switch => set(values, flag("feature-gates"), switch),
-            };
+            let name = gate.name();
+            let switch = format!("{name}={}", is_on()?);
+            if values.gates().is_explicit(gate) {
+                return no_effect(&format!("the feature gate {name} is set too"));
+            }
+            return set(values, flag("feature-gates"), &switch);
         }
         Successor::NoEffect(reason) => return no_effect(reason),
         Successor::V2Api | Successor::V2Proxy

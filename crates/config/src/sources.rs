@@ -1,6 +1,6 @@
 //! Combines the three sources of settings: arguments, environment variables and the config file.
 
-use etched_server::Gate;
+use etched_settings::Gate;
 use tracing::info;
 
 use crate::config_file::{self, ConfigFileError};

@@ -21,11 +21,12 @@ use etched_config::settings::{Logging, Settings, SettingsError, logging};
 use etched_config::sources::{SourceError, merge_sources};
 use etched_config::values::Values;
 use etched_config::{flags, old_etcd_settings};
+use etched_datadir::error::StartError;
 use etched_logging::{Level, LogSubscriber, Options, Output};
 
 /// Runs the command, and returns its exit code.
 pub fn main() -> ExitCode {
-    etched_server::disable_huge_pages();
+    etched_system::disable_huge_pages();
     let arguments: Vec<String> =
         std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
     texts::run(&arguments).unwrap_or_else(run_server)
@@ -41,7 +42,7 @@ fn run_server() -> ExitCode {
             return usage_error(&ArgumentError::Encoding(invalid.to_string_lossy().into_owned()));
         }
     };
-    etched_server::show_command_line(arguments::without_secrets(&arguments));
+    etched_net::command_line::show_command_line(arguments::without_secrets(&arguments));
     if let Some(code) = proxies::run(&arguments) {
         return code;
     }
@@ -187,7 +188,8 @@ fn translate_old_settings(mut values: Values) -> Result<Values, Failure> {
 /// Checks that this machine supports the flag `name`. Only a few flags depend on the machine.
 fn try_setting(name: &str, values: &Values) -> Result<(), String> {
     match name {
-        "memory-mlock" if values.bool(name) => etched_server::try_memory_lock(),
+        "memory-mlock" if values.bool(name) => etched_system::lock_memory()
+            .map_err(|reason| StartError::MemoryLock { reason }.to_string()),
         _ => Ok(()),
     }
 }
@@ -221,6 +223,7 @@ fn settings(
 ) -> Result<Settings, Failure> {
     let mut settings = Settings::new(values, logging).map_err(Failure::Settings)?;
     settings.config.root_password = environment::root_password(environment);
+    settings.config.join_secret = environment::join_secret(environment);
     settings.config.requires_authentication = image::requires_authentication(environment);
     image::check_data_dir(&settings.config, environment).map_err(Failure::DataDir)?;
     Ok(settings)

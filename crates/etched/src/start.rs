@@ -6,7 +6,8 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use etched_server::{AuditLog, Builder};
+use etched_member::start::preflight::check_older_members;
+use etched_server::AuditLog;
 use tracing::error;
 
 use crate::signals;
@@ -24,7 +25,7 @@ pub fn start(mut settings: Settings) -> ExitCode {
         error!(level = "fatal", error = %reason, "discovery failed");
         return ExitCode::FAILURE;
     }
-    let audit = match settings.logging.audit.as_ref().map(open_audit_log).transpose() {
+    settings.config.audit = match settings.logging.audit.as_ref().map(open_audit_log).transpose() {
         Ok(audit) => audit,
         Err(error) => {
             error!(level = "fatal", error = %error, "cannot open the audit log");
@@ -34,14 +35,11 @@ pub fn start(mut settings: Settings) -> ExitCode {
     etched_server::report_damage_on_panic();
     signals::ignore();
     let config = settings.config;
-    if let Err(reason) = etched_server::check_older_members(&config) {
+    if let Err(reason) = check_older_members(&config) {
         error!(level = "fatal", error = reason, "the server is exiting because of an error");
         return ExitCode::FAILURE;
     }
-    let builder = audit.into_iter().fold(Builder::new(config), Builder::audit);
-    let secret =
-        etched_config::environment::join_secret(&etched_config::environment::from_process());
-    match secret.into_iter().fold(builder, Builder::join_secret).run() {
+    match etched_server::run(config) {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {
             error!(
@@ -70,7 +68,7 @@ fn open_audit_log(options: &AuditOptions) -> Result<AuditLog, OutputError> {
 
 #[cfg(test)]
 mod tests {
-    use etched_server::{Config, Feature, TlsVersion};
+    use etched_server::{Config, TlsVersion};
 
     use etched_config::settings::{self, Settings};
     use etched_config::values::Values;
@@ -87,15 +85,5 @@ mod tests {
         library.client_tls.info.min_version = Some(TlsVersion::Tls12);
         library.peer_tls.info.min_version = Some(TlsVersion::Tls12);
         assert_eq!(format!("{command:#?}"), format!("{library:#?}"));
-    }
-
-    #[test]
-    fn setting_one_feature_gate_keeps_the_other_defaults() {
-        let gate = |name, enabled| Feature { name, beta: false, enabled };
-        let mut config =
-            Config { features: vec![gate("LeaseCheckpoint", true)], ..Config::default() };
-        assert!(config.is_on("LeaseCheckpoint") && config.is_on("CompactHashCheck"));
-        config.features.push(gate("CompactHashCheck", false));
-        assert!(!config.is_on("CompactHashCheck"));
     }
 }

@@ -74,10 +74,7 @@ impl Fields {
             Value::Origins(Allowed::Any) => self.add(name, ["*"]),
             Value::Origins(Allowed::Only(names)) => self.add(name, names),
             Value::Texts(texts) => self.add(name, texts),
-            Value::Gates(gates) => {
-                let gates = gates.changed().map(|(gate, on)| format!("{}={on}", gate.name()));
-                self.add(name, gates.collect::<Vec<_>>().join(","));
-            }
+            Value::Gates(gates) => self.add(name, gates.to_string()),
             Value::Nothing => {}
         }
     }

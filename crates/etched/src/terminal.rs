@@ -7,7 +7,7 @@
 use std::env;
 use std::io::{IsTerminal, Write as _, stderr, stdout};
 
-use etched_server::has_window;
+use etched_system::has_window;
 
 use etched_cli::secrets::hide_credentials;
 use etched_logging::Format;

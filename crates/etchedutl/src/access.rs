@@ -11,7 +11,7 @@ use etched_cli::go_values::{GoDuration, parse_bool};
 use etched_client::endpoint::Endpoint;
 use etched_client::srv::clients::find_client_urls;
 use etched_client::{Client, ClientConfig, Timeouts};
-use etched_server::TlsInfo;
+use etched_tls::TlsInfo;
 
 use crate::usage::concat_flags;
 use crate::{Failure, sanitize};

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use etched_bolt::{Database, snapshot};
 use etched_cli::go_values::io_reason;
+use etched_datadir::offline::Offline;
 use etched_recover::check_complete;
-use etched_server::Offline;
 
 use crate::Failure;
 use crate::output::Format;
@@ -193,7 +193,7 @@ fn completion(args: &ParsedArguments) -> Result<String, Failure> {
 }
 
 fn version() -> String {
-    let etcd = etched_server::ETCD_VERSION;
+    let etcd = etched_cluster::version::ETCD_VERSION;
     let etched = env!("CARGO_PKG_VERSION");
     format!("{TOOL} version: {etcd}\nAPI version: 3.7\netched version: {etched}\n")
 }
@@ -250,7 +250,7 @@ mod tests {
         let version = run_line("vers").unwrap();
         let prefix = format!(
             "etchedutl version: {}\nAPI version: 3.7\netched version: ",
-            etched_server::ETCD_VERSION
+            etched_cluster::version::ETCD_VERSION
         );
         assert!(version.starts_with(&prefix));
         assert_eq!(run_line("--version").unwrap(), version);

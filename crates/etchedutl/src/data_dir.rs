@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use etched_cli::go_values::io_reason;
-use etched_server::store_file;
+use etched_datadir::offline::store_file;
 
 use crate::sanitize;
 

@@ -4,8 +4,10 @@
 use std::path::Path;
 
 use etched_cli::go_values::io_reason;
+use etched_datadir::error::StartError;
+use etched_datadir::offline::{Offline, store_file};
+use etched_mvcc::KvHash;
 use etched_recover::{ReadError, check_complete, hash_etcd_database};
-use etched_server::{KvHash, Offline, StartError, store_file};
 
 use crate::data_dir::require_store;
 use crate::output::Format;

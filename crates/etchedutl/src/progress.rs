@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-use etched_server::Progress;
+use etched_datadir::progress::Progress;
 
 /// How often the bar is drawn.
 const TICK: Duration = Duration::from_millis(100);

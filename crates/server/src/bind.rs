@@ -2,7 +2,7 @@
 
 use std::io;
 
-use etched_member::state::config::ListenAddress;
+use etched_settings::ListenAddress;
 
 use etched_net::tcp;
 

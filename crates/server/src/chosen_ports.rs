@@ -4,7 +4,7 @@
 
 use etched_api::connection::Service;
 use etched_api::http::PortKind;
-use etched_member::state::config::{Config, Listen, ListenAddress};
+use etched_settings::{Config, Listen, ListenAddress};
 
 use crate::listen::Ports;
 

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::SystemTime;
 
-use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
+use etched_settings::Config;
 use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
 
 /// Maximum number of crashes in the file. The oldest are dropped.

@@ -4,13 +4,18 @@ use std::collections::BTreeSet;
 
 use etched_cluster::initial::InitialMember;
 use etched_datadir::error::StartError;
-use etched_member::state::config::{Config, Listen, ListenAddress};
+use etched_net::tcp;
+use etched_settings::{Config, Listen, ListenAddress};
 use etched_wal::disk::RealDisk;
 use tokio::net::TcpSocket;
 
+use crate::chosen_ports;
+use crate::error::{Error, ErrorKind};
 use crate::run::{Handle, start};
-use crate::{chosen_ports, system};
-use etched_net::tcp;
+
+/// Whether a socket can listen on an address that a non-listening socket is already bound to. macOS does not allow
+/// that.
+const CAN_BIND_TWICE: bool = cfg!(target_os = "linux");
 
 /// Starts the members of a new cluster in this process. Each member needs a unique name and data directory.
 ///
@@ -19,19 +24,19 @@ use etched_net::tcp;
 /// peer URLs, because members find each other through those URLs.
 ///
 /// # Errors
-/// Returns the [`StartError`] of the first member that fails to start. The other members are stopped.
-pub fn start_cluster(configs: impl IntoIterator<Item = Config>) -> Result<Vec<Handle>, StartError> {
+/// Returns the error of the first member that fails to start. The other members are stopped.
+pub fn start_cluster(configs: impl IntoIterator<Item = Config>) -> Result<Vec<Handle>, Error> {
     let mut configs: Vec<Config> = configs.into_iter().collect();
     let mut names = BTreeSet::new();
     if let Some(config) = configs.iter().find(|config| !names.insert(&config.name)) {
         let text = format!("several members have the name {:?}", config.name);
-        return Err(StartError::Bootstrap(text));
+        return Err(Error::new(ErrorKind::Settings, text));
     }
     // With a shared directory, the second member would wait forever for the first one's lock.
     let mut dirs = BTreeSet::new();
     if let Some(config) = configs.iter().find(|config| !dirs.insert(&config.data_dir)) {
         let text = format!("several members have the directory {}", config.data_dir.display());
-        return Err(StartError::Bootstrap(text));
+        return Err(Error::new(ErrorKind::Settings, text));
     }
     for config in &configs {
         refuse_new_ports(config)?;
@@ -44,7 +49,7 @@ pub fn start_cluster(configs: impl IntoIterator<Item = Config>) -> Result<Vec<Ha
     let initial_cluster: Vec<_> = configs.iter().map(member).collect();
     let with_cluster = |config| Config { initial_cluster: initial_cluster.clone(), ..config };
     let start_one = |(config, reserved)| {
-        let _reserved = system::CAN_BIND_TWICE.then_some(reserved);
+        let _reserved = CAN_BIND_TWICE.then_some(reserved);
         start(with_cluster(config))
     };
     configs.into_iter().zip(reserved).map(start_one).collect()
@@ -52,17 +57,19 @@ pub fn start_cluster(configs: impl IntoIterator<Item = Config>) -> Result<Vec<Ha
 
 /// Rejects port 0 for a member that already has data, because its peers connect to the port that was chosen at the
 /// member's first start.
-fn refuse_new_ports(config: &Config) -> Result<(), StartError> {
+fn refuse_new_ports(config: &Config) -> Result<(), Error> {
     let has_port_0 = |listen: &Listen| match &listen.place {
         ListenAddress::Tcp(address) => address.ends_with(":0"),
         ListenAddress::Unix(_) => false,
     };
-    if config.peer.iter().any(has_port_0) && etched_wal::exists(&RealDisk, &config.paths().wal)? {
+    if config.peer.iter().any(has_port_0)
+        && etched_wal::exists(&RealDisk, &config.paths().wal).map_err(StartError::from)?
+    {
         let dir = config.data_dir.display();
         let text = format!(
             "{dir} already contains a member: start it with the peer URLs that it was first started with"
         );
-        return Err(StartError::Bootstrap(text));
+        return Err(Error::new(ErrorKind::Settings, text));
     }
     Ok(())
 }

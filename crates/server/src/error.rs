@@ -1,15 +1,17 @@
 //! The errors of the library.
 
-use etched_datadir::error::StartError;
+use std::sync::Arc;
+use std::{fmt, io};
 
-/// The error returned when [`Builder`](crate::Builder) cannot start or run a member. Its message is one line that names
-/// the cause.
-#[derive(Debug, thiserror::Error)]
-#[error("{message}")]
+use etched_datadir::error::StartError;
+use etched_member::lifecycle::{Cause, Failure};
+
+/// Why a member could not start, or had to stop. The message is one line that names the cause.
+#[derive(Debug, Clone)]
 pub struct Error {
     kind: ErrorKind,
     message: String,
-    source: Option<Box<dyn std::error::Error + Send + Sync>>,
+    source: Option<Arc<io::Error>>,
 }
 
 /// The kind of an [`Error`].
@@ -36,9 +38,27 @@ impl Error {
         Self { kind, message: message.into(), source: None }
     }
 
+    /// Describes a failed system call. `action` completes "cannot ...".
+    pub(crate) fn io(action: &str, source: io::Error) -> Self {
+        StartError::Io { action: action.to_owned(), source }.into()
+    }
+
     /// Returns the kind of this error.
     pub const fn kind(&self) -> ErrorKind {
         self.kind
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(&self.message)
+    }
+}
+
+// A derived implementation would return the `Arc`, which callers cannot downcast to the error inside.
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(self.source.as_deref()?)
     }
 }
 
@@ -47,7 +67,7 @@ impl From<StartError> for Error {
         use StartError as E;
         let kind = match &error {
             E::Tls(_) | E::NoCertificate { .. } | E::AuthToken(_) => ErrorKind::Settings,
-            E::Io { source, .. } if source.kind() == std::io::ErrorKind::AddrInUse => {
+            E::Io { source, .. } if source.kind() == io::ErrorKind::AddrInUse => {
                 ErrorKind::AddressInUse
             }
             E::Io { .. } | E::MemoryLock { .. } => ErrorKind::Other,
@@ -60,14 +80,19 @@ impl From<StartError> for Error {
         };
         let message = error.to_string();
         let source = match error {
-            E::Io { source, .. } | E::TakenOver { source, .. } => Some(source.into()),
+            E::Io { source, .. } | E::TakenOver { source, .. } => Some(Arc::new(source)),
             _ => None,
         };
         Self { kind, message, source }
     }
 }
 
-/// The error that stopped a member, as a one-line message.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct MemberError(pub(crate) String);
+impl From<Failure> for Error {
+    fn from(Failure { cause, message }: Failure) -> Self {
+        let kind = match cause {
+            Cause::Data(_) => ErrorKind::Data,
+            Cause::NoSpace | Cause::Other => ErrorKind::Other,
+        };
+        Self::new(kind, message)
+    }
+}

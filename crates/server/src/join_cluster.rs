@@ -8,8 +8,8 @@ use etched_member::cluster::setting_warnings;
 use etched_member::peers::links::client::PeerClient;
 use etched_member::start::bootstrap::initial_cluster::{InitialCluster, remote_peer_urls};
 use etched_member::start::bootstrap::running_cluster::{join, refuse_running_cluster};
-use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
+use etched_settings::Config;
 use etched_storage::{Options, Storage};
 
 /// Warns if the listen or advertise peer URLs in the flags differ from the peer URLs in the cluster's member list. A

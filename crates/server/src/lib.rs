@@ -23,8 +23,9 @@
 //!     Ok(())
 //! }
 //! ```
-//! [`Builder`] adds typed errors, feature gates and an audit log. [`start_cluster`] starts several members that form a
-//! cluster.
+//! [`Config`] holds every setting, including the feature gates and the audit log. [`Builder`] is a shorthand for some
+//! of its fields. Every failure is an [`Error`] with an [`ErrorKind`]. [`start_cluster`] starts several members that
+//! form a cluster.
 
 mod bind;
 mod builder;
@@ -32,7 +33,6 @@ mod chosen_ports;
 mod crashes;
 mod embed_cluster;
 mod error;
-mod former_names;
 #[cfg(all(test, debug_assertions))]
 mod fuzz_tests;
 mod grpc_dialer;
@@ -57,43 +57,13 @@ mod work_tests;
 pub use etched_authentication::{AuthConfig, JwtOptions, TokenKind};
 pub use etched_cluster::initial::{ClusterState, Discovery, InitialMember};
 pub use etched_cluster::version::ETCD_VERSION;
-pub use etched_datadir::error::StartError;
-pub use etched_member::state::config::{
-    AutoCompaction, Config, Feature, Listen, ListenAddress, RootPassword, Tls, TracingConfig,
+pub use etched_settings::{
+    AuditLog, AutoCompaction, Config, Gate, Gates, JoinSecret, Listen, ListenAddress, RootPassword,
+    Tls, TracingConfig,
 };
-pub use etched_member::state::gate::Gate;
 pub use etched_tls::{TlsInfo, Version as TlsVersion};
 
-// These items exist for the `etched` and `etchedutl` binaries. They stay public, but a program that embeds a member
-// needs none of them.
-#[doc(hidden)]
-pub use {
-    etched_client::srv::dns::{DnsDiscovery, find_members},
-    etched_datadir::error::RestoreError,
-    etched_datadir::export::{Export, ExportError, Exported, export},
-    etched_datadir::import::ImportError,
-    etched_datadir::offline::{Offline, free_beside, store_file},
-    etched_datadir::progress::Progress,
-    etched_datadir::restore::{Restore, restore},
-    etched_datadir::takeover::error::{Ids, TakeOverError},
-    etched_datadir::takeover::{EtcdDirectory, check as check_take_over},
-    etched_migrate::copy,
-    etched_migrate::plan::{Copied, CopyError, CopyPlan},
-    etched_mvcc::KvHash,
-    etched_net::command_line::show_command_line,
-    etched_system::has_window,
-    etched_tls::{check_cipher_suites, self_signed},
-    preflight::{
-        MoveStep, MoveVerdict, check_move, check_older_members, refused_certificates,
-        try_memory_lock,
-    },
-    run::report_damage_on_panic,
-    system::disable_huge_pages,
-};
-
-pub use builder::{AuditLog, Builder};
+pub use builder::Builder;
 pub use embed_cluster::start_cluster;
-pub use error::{Error, ErrorKind, MemberError};
-#[doc(hidden)]
-pub use former_names::*;
-pub use run::{Handle, run, start};
+pub use error::{Error, ErrorKind};
+pub use run::{Handle, report_damage_on_panic, run, start};

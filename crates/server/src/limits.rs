@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use etched_datadir::error::StartError;
 use etched_storage::Storage;
 
-use etched_member::state::config::Config;
+use etched_settings::Config;
 
 /// Largest request that etcd recommends.
 const REQUEST_BYTES_RECOMMENDED: usize = 10 << 20;
@@ -37,7 +37,7 @@ pub(crate) fn warn_of_limits(config: &Config) {
             "quota exceeds the maximum value"
         );
     }
-    if quota == etched_member::state::config::QUOTA_BYTES_DEFAULT {
+    if quota == etched_settings::QUOTA_BYTES_DEFAULT {
         tracing::info!(
             "quota-name" = name,
             "quota-size-bytes" = quota,

@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use etched_member::state::blocking::{self, IfRefused};
-use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
+use etched_settings::Config;
 use etched_system::{Budgets, Limit};
 use tokio::sync::watch;
 
@@ -20,7 +20,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the lower of the member's limit (`configured`) and the process's limit.
 fn effective_limit(configured: Option<usize>) -> Option<Limit> {
-    let configured = configured.map(|value| Limit { value, source: "builder" });
+    let configured = configured.map(|value| Limit { value, source: "config" });
     configured
         .into_iter()
         .chain(etched_system::init_limits().memory)
@@ -28,7 +28,8 @@ fn effective_limit(configured: Option<usize>) -> Option<Limit> {
 }
 
 /// Chooses a member's memory budgets, and lowers any setting in `config` that exceeds them.
-pub(crate) fn apply_budgets(mut config: Config, configured: Option<usize>) -> (Config, Budgets) {
+pub(crate) fn apply_budgets(mut config: Config) -> (Config, Budgets) {
+    let configured = config.memory_limit;
     let budgets = etched_system::init_limits().budgets(configured);
     for (name, value) in &etched_system::init_limits().ignored {
         tracing::warn!(name, value, "ignored an environment variable whose value is not valid");
@@ -38,16 +39,12 @@ pub(crate) fn apply_budgets(mut config: Config, configured: Option<usize>) -> (C
 }
 
 /// Logs the limits and the budgets derived from them.
-pub(crate) fn report(
-    config: &Config,
-    budgets: Budgets,
-    configured: Option<usize>,
-    network_threads: usize,
-) {
+pub(crate) fn report(config: &Config, budgets: Budgets, network_threads: usize) {
     let limits = etched_system::init_limits();
     tracing::info!(
         "memory-limit-bytes" = budgets.limit,
-        "memory-limit-source" = effective_limit(configured).map_or("none", |limit| limit.source),
+        "memory-limit-source" =
+            effective_limit(config.memory_limit).map_or("none", |limit| limit.source),
         cores = limits.cores.value,
         "cores-source" = limits.cores.source,
         "network-threads" = network_threads,

@@ -10,10 +10,10 @@ use etched_apply::response::Outcome;
 use etched_cluster::initial::InitialMember;
 use etched_member::peers::links::received_snapshots::ReceivedSnapshots;
 use etched_member::raft::interface::event::{Event, Waiter};
-use etched_member::state::config::{Config, Feature, Listen};
 use etched_member::state::member::MemberState;
 use etched_proto::MemberId;
 use etched_proto::etcdserverpb as pb;
+use etched_settings::{Config, Gate as FeatureGate, Listen};
 use etched_wal::disk::{Disk, DiskFile, OpenMode, RealDisk, RealFile};
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Runtime;
@@ -284,8 +284,8 @@ fn leader_with_a_brief_disk_stall_stays_leader_and_delays_its_own_acks() {
 #[test]
 fn leader_disk_stall_does_not_expire_leases() {
     // All members avoid leadership, so the leader does not transfer leadership during the stall.
-    let features = vec![Feature { name: "AvoidLeadership", beta: false, enabled: true }];
-    let cluster = Cluster::start_with(&Config { features, ..Config::default() });
+    let gates = [(FeatureGate::AvoidLeadership, true)].into();
+    let cluster = Cluster::start_with(&Config { gates, ..Config::default() });
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 2 };
     let mut granted = cluster.leader().propose(RequestKind::LeaseGrant, &grant);
     assert!(cluster.is_done(&mut granted, TIMEOUT));
@@ -319,10 +319,10 @@ fn leader_disk_stall_does_not_expire_leases() {
 /// etcd issue 9888.
 #[test]
 fn checkpointed_lease_ttl_is_not_reset_by_a_leader_change() {
-    let gate = |name| Feature { name, beta: false, enabled: true };
     let cluster = Cluster::start_with(&Config {
         lease_checkpoint_interval: Duration::from_millis(100),
-        features: vec![gate("LeaseCheckpoint"), gate("LeaseCheckpointPersist")],
+        gates: [(FeatureGate::LeaseCheckpoint, true), (FeatureGate::LeaseCheckpointPersist, true)]
+            .into(),
         ..Config::default()
     });
     // The lease's remaining TTL in seconds, according to the leader.

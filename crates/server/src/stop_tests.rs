@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use etched_member::lifecycle::{StopReason, Transition};
 use etched_member::peers::links::received_snapshots::ReceivedSnapshots;
-use etched_member::state::config::{Config, Listen};
+use etched_settings::{Config, Listen};
 use etched_wal::disk::RealDisk;
 
 use crate::listen::Ports;

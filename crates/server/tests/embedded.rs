@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use etched_server::{Config, Handle, Listen, start, start_cluster};
+use etched_server::{Config, ErrorKind, Handle, Listen, start, start_cluster};
 
 /// Timeout for every cluster operation in these tests.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -101,8 +101,9 @@ async fn a_cluster_in_one_process_goes_on_after_a_restart_a_snapshot_and_a_remov
     let id = response.split("\"member_id\":\"").nth(1).and_then(|rest| rest.split('"').next());
     let removal = format!(r#"{{"ID":"{}"}}"#, id.expect("an answer has a header"));
     wait_for(&members[0], ("POST", "/v3/cluster/member/remove", &removal), "members");
-    assert_eq!(tokio::time::timeout(PATIENCE, late.wait()).await, Ok(Ok(())));
-    assert!(late.ready().await.is_err(), "it serves nobody any more");
+    tokio::time::timeout(PATIENCE, late.wait()).await.expect("it ends").expect("no failure");
+    let error = late.ready().await.expect_err("it serves nobody any more");
+    assert_eq!(error.kind(), ErrorKind::Cluster);
     drop((late, members));
 
     let again = start_cluster(cluster(directory.path()));
@@ -155,7 +156,7 @@ async fn a_member_that_fails_says_why_and_can_be_started_again() {
     let end = tokio::time::timeout(PATIENCE, member.wait()).await.expect("it ends");
     let error = end.expect_err("a failure");
     assert!(error.to_string().contains("No such file or directory"), "{error}");
-    assert_eq!(member.ready().await, Err(error));
+    assert_eq!(member.ready().await.expect_err("the failure").to_string(), error.to_string());
 
     drop(member);
     std::fs::rename(&away, &log).expect("moved back");

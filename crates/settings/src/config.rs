@@ -10,7 +10,9 @@ use etched_cluster::initial::{ClusterState, Discovery, InitialMember};
 use etched_datadir::paths::Paths;
 use etched_tls::TlsInfo;
 
-use crate::gate::Gate;
+use crate::audit_log::AuditLog;
+use crate::gate::{Gate, Gates};
+use crate::secrets::{JoinSecret, RootPassword};
 
 /// The default maximum size of the store in bytes, as in etcd.
 pub const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
@@ -20,6 +22,8 @@ const CATCH_UP_ENTRIES_DEFAULT: usize = 5000;
 /// Maximum bytes of entries that a leader retains for an absent member. This covers ten minutes at 1,000 small writes
 /// per second.
 const BACKLOG_BYTES_MAX: usize = 256 << 20;
+/// The longest election timeout, as in etcd.
+const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(50);
 
 /// An address to listen on. The same address may be listed twice, with TLS and without.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -90,32 +94,6 @@ pub enum AutoCompaction {
     Revision(i64),
 }
 
-/// A feature gate, as the metrics show it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Feature {
-    /// The name of the gate.
-    pub name: &'static str,
-    /// Whether the gate is beta rather than alpha.
-    pub beta: bool,
-    /// Whether the gate is enabled.
-    pub enabled: bool,
-}
-
-impl Feature {
-    /// Returns the entry of [`Config::features`] that enables or disables a gate.
-    pub const fn of(gate: Gate, enabled: bool) -> Self {
-        Self { name: gate.name(), beta: gate.is_beta(), enabled }
-    }
-
-    /// Returns the default features: etcd's `AllAlpha` and `AllBeta` switches, followed by all gates.
-    fn defaults() -> Vec<Self> {
-        let stages = [("AllAlpha", false), ("AllBeta", true)];
-        let stages = stages.map(|(name, beta)| Self { name, beta, enabled: false });
-        let gates = Gate::ALL.iter().map(|gate| Self::of(*gate, gate.is_on_by_default()));
-        stages.into_iter().chain(gates).collect()
-    }
-}
-
 /// Settings for distributed tracing: where spans are sent, and how they identify this member.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TracingConfig {
@@ -129,39 +107,7 @@ pub struct TracingConfig {
     pub samples_per_million: u32,
 }
 
-/// The password of the root user, or why it cannot be read. `Debug` does not show it.
-#[derive(Clone, PartialEq, Eq)]
-pub struct RootPassword(Result<String, String>);
-
-impl RootPassword {
-    /// Represents a password that could not be read. A member that has to create the root user then refuses to
-    /// start. Other members do not need the password.
-    pub fn unreadable(reason: String) -> Self {
-        Self(Err(reason))
-    }
-
-    /// Returns the password.
-    ///
-    /// # Errors
-    /// The reason why it could not be read.
-    pub fn read(&self) -> Result<&str, &str> {
-        self.0.as_deref().map_err(String::as_str)
-    }
-}
-
-impl From<String> for RootPassword {
-    fn from(password: String) -> Self {
-        Self(Ok(password))
-    }
-}
-
-impl fmt::Debug for RootPassword {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("RootPassword(***)")
-    }
-}
-
-/// All settings of `etched_server::run`. [`Config::default`] has etcd's defaults, and listens on loopback only.
+/// All settings of a member. [`Config::default`] has etcd's defaults, and listens on loopback only.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     /// Name of this member.
@@ -255,9 +201,8 @@ pub struct Config {
     pub warning_apply: Duration,
     /// A unary request that takes longer is logged.
     pub warning_request: Duration,
-    /// Feature gates, which are also exported as metrics. The last entry for a name wins, and an unlisted gate keeps
-    /// its default.
-    pub features: Vec<Feature>,
+    /// The feature gates.
+    pub gates: Gates,
     /// Also record request latencies.
     pub extensive_metrics: bool,
     /// Send spans to a collector. None: never.
@@ -268,6 +213,9 @@ pub struct Config {
     pub network_threads: Option<usize>,
     /// Bytes of the store that are cached in memory.
     pub cache_bytes: usize,
+    /// Sizes this member's queues and caches for a memory limit of this many bytes, as `GOMEMLIMIT` does for all
+    /// members in the process. If the process has a lower limit, that limit applies.
+    pub memory_limit: Option<usize>,
     /// Size of one WAL segment.
     pub log_segment_bytes: u64,
     /// Create and remove WAL files on background threads. Tests disable this to make the order of disk operations
@@ -294,6 +242,10 @@ pub struct Config {
     pub root_password: Option<RootPassword>,
     /// Exit instead of serving other hosts without authentication or client certificates.
     pub requires_authentication: bool,
+    /// The secret for [`Gate::AutoJoin`]. Only members with the same secret are admitted.
+    pub join_secret: Option<JoinSecret>,
+    /// The audit log. None: the member writes none.
+    pub audit: Option<AuditLog>,
     /// Raise the limit of open files of this process to the maximum that the system allows, as etcd does.
     pub raise_open_files: bool,
     /// After handling a termination signal, terminate the process with that same signal, as etcd does.
@@ -347,12 +299,13 @@ impl Default for Config {
             compact_hash_check_time: Duration::from_secs(60),
             warning_apply: Duration::from_millis(100),
             warning_request: Duration::from_millis(300),
-            features: Feature::defaults(),
+            gates: Gates::default(),
             extensive_metrics: false,
             tracing: None,
             unsafe_no_fsync: false,
             network_threads: None,
             cache_bytes: 32 << 20,
+            memory_limit: None,
             log_segment_bytes: etched_wal::SEGMENT_BYTES,
             log_beside: true,
             checkpoint_log_bytes: 64 << 20,
@@ -365,6 +318,8 @@ impl Default for Config {
             auth: AuthConfig::default(),
             root_password: None,
             requires_authentication: false,
+            join_secret: None,
+            audit: None,
             raise_open_files: true,
             exit_by_signal: true,
         }
@@ -384,6 +339,32 @@ impl Config {
             advertise_peer_urls: urls(),
             raise_open_files: false,
             ..Self::default()
+        }
+    }
+
+    /// Validates the settings by the same rules as the command line. Every start does this.
+    ///
+    /// # Errors
+    /// The first rule that is broken.
+    pub fn validate(&self) -> Result<(), &'static str> {
+        if self.heartbeat_interval < Duration::from_millis(1) {
+            Err("heartbeat_interval must be at least 1 ms")
+        } else if self.election_timeout < self.heartbeat_interval.saturating_mul(5) {
+            Err("election_timeout must be at least 5 times heartbeat_interval")
+        } else if self.election_timeout > ELECTION_TIMEOUT_MAX {
+            Err("election_timeout must be at most 50 s")
+        } else if self.compact_hash_check_time.is_zero() {
+            Err("compact_hash_check_time must not be zero")
+        } else if self
+            .tracing
+            .as_ref()
+            .is_some_and(|tracing| tracing.samples_per_million > 1_000_000)
+        {
+            Err("samples_per_million must be at most a million")
+        } else if self.has(Gate::LeaseCheckpointPersist) && !self.has(Gate::LeaseCheckpoint) {
+            Err("the gate LeaseCheckpointPersist needs the gate LeaseCheckpoint")
+        } else {
+            Ok(())
         }
     }
 
@@ -423,17 +404,8 @@ impl Config {
     }
 
     /// Whether a feature gate is on.
-    pub fn has(&self, gate: Gate) -> bool {
-        self.is_on(gate.name())
-    }
-
-    /// Whether the feature gate with this name is on.
-    pub fn is_on(&self, gate: &str) -> bool {
-        let last = self.features.iter().rfind(|feature| feature.name == gate);
-        last.map_or_else(
-            || Gate::named(gate).is_some_and(Gate::is_on_by_default),
-            |feature| feature.enabled,
-        )
+    pub const fn has(&self, gate: Gate) -> bool {
+        self.gates.is_on(gate)
     }
 
     /// Largest gRPC message.

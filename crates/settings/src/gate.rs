@@ -1,5 +1,7 @@
 //! Declares the feature gates. The flag, its help, the metrics and the library all use this one table.
 
+use std::fmt;
+
 /// The origin of a gate, and its stage in etcd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
@@ -33,7 +35,6 @@ macro_rules! gates {
     };
 }
 
-// Append new gates, because programs that embed the server can cast a gate to its position.
 gates! {
     CompactHashCheck, Alpha, true, "compare data hashes between members at every compaction";
     FastLeaseKeepAlive, Beta, true, "renew a known lease without waiting for pending entries to be applied";
@@ -105,5 +106,102 @@ impl Gate {
             Self::NonBlockingDefrag => Some("a defragmentation never blocks requests"),
             _ => None,
         }
+    }
+}
+
+/// The state of every feature gate. A gate that has not been set has its default.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Gates {
+    enabled: [bool; Gate::ALL.len()],
+    all_alpha: bool,
+    all_beta: bool,
+}
+
+impl Gates {
+    /// Whether a gate is on.
+    pub const fn is_on(&self, gate: Gate) -> bool {
+        self.enabled[gate as usize]
+    }
+
+    /// Switches a gate on or off.
+    pub const fn set(&mut self, gate: Gate, enabled: bool) {
+        self.enabled[gate as usize] = enabled;
+    }
+
+    /// Switches all alpha gates of etcd, as `AllAlpha` does.
+    pub fn set_all_alpha(&mut self, enabled: bool) {
+        self.all_alpha = enabled;
+        self.set_stage(Stage::Alpha, enabled);
+    }
+
+    /// Switches all beta gates of etcd, as `AllBeta` does.
+    pub fn set_all_beta(&mut self, enabled: bool) {
+        self.all_beta = enabled;
+        self.set_stage(Stage::Beta, enabled);
+    }
+
+    fn set_stage(&mut self, stage: Stage, enabled: bool) {
+        for gate in Gate::ALL.iter().filter(|gate| gate.row().1 == stage) {
+            self.set(*gate, enabled);
+        }
+    }
+
+    /// Returns the gates that differ from their defaults, with their states.
+    pub fn changed(self) -> impl Iterator<Item = (Gate, bool)> {
+        let states = Gate::ALL.iter().copied().zip(self.enabled);
+        states.filter(|(gate, enabled)| gate.is_on_by_default() != *enabled)
+    }
+
+    /// Passes the name, whether it is beta, and the state of each series of `etcd_server_feature_enabled` to `report`.
+    pub fn report(&self, mut report: impl FnMut(&'static str, bool, bool)) {
+        report("AllAlpha", false, self.all_alpha);
+        report("AllBeta", true, self.all_beta);
+        for gate in Gate::ALL {
+            report(gate.name(), gate.is_beta(), self.is_on(*gate));
+        }
+    }
+}
+
+impl Default for Gates {
+    fn default() -> Self {
+        let enabled = std::array::from_fn(|at| Gate::ALL[at].is_on_by_default());
+        Self { enabled, all_alpha: false, all_beta: false }
+    }
+}
+
+impl FromIterator<(Gate, bool)> for Gates {
+    /// The last entry for a gate wins.
+    fn from_iter<I: IntoIterator<Item = (Gate, bool)>>(switches: I) -> Self {
+        let mut gates = Self::default();
+        for (gate, enabled) in switches {
+            gates.set(gate, enabled);
+        }
+        gates
+    }
+}
+
+impl<const N: usize> From<[(Gate, bool); N]> for Gates {
+    fn from(switches: [(Gate, bool); N]) -> Self {
+        switches.into_iter().collect()
+    }
+}
+
+impl fmt::Debug for Gates {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_map().entries(self.changed()).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn setting_one_feature_gate_keeps_the_other_defaults() {
+        let mut gates = Gates::from([(Gate::LeaseCheckpoint, true)]);
+        assert!(gates.is_on(Gate::LeaseCheckpoint) && gates.is_on(Gate::CompactHashCheck));
+        gates.set(Gate::CompactHashCheck, false);
+        let changed = [(Gate::CompactHashCheck, false), (Gate::LeaseCheckpoint, true)];
+        assert_eq!(Vec::from_iter(gates.changed()), changed);
     }
 }

@@ -4,13 +4,17 @@
 //! flags, variables, config file ──> etched_config ──┐
 //! a program that embeds a member ───────────────────┴──> Config ──> etched_server ──> etched_member
 //! ```
-//! [`Config`] is the only way to configure a member. This crate neither parses nor validates the values.
+//! [`Config`] is the only way to configure a member. This crate parses no text and opens no file.
 
+mod audit_log;
 mod config;
 mod gate;
+mod secrets;
 
+pub use audit_log::AuditLog;
 pub use config::{
-    AutoCompaction, Config, Feature, Listen, ListenAddress, QUOTA_BYTES_DEFAULT, RootPassword, Tls,
-    TracingConfig, wal_options,
+    AutoCompaction, Config, Listen, ListenAddress, QUOTA_BYTES_DEFAULT, Tls, TracingConfig,
+    wal_options,
 };
-pub use gate::Gate;
+pub use gate::{Gate, Gates};
+pub use secrets::{JoinSecret, RootPassword};

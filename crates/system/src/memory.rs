@@ -1,11 +1,7 @@
-//! What the server does differently on Linux and on other systems, such as macOS.
+//! Tells the system how to back the memory of this process.
 
 #[cfg(target_os = "linux")]
-pub(crate) use crate::memory_lock::lock_memory;
-
-/// Whether a socket can listen on an address that a non-listening socket is already bound to. macOS does not allow
-/// that.
-pub(crate) const CAN_BIND_TWICE: bool = cfg!(target_os = "linux");
+pub use crate::memory_lock::lock_memory;
 
 /// Disables transparent huge pages for this process, because they double its memory use. mimalloc's `no_thp` option is
 /// not enough: it only stops mimalloc from requesting huge pages, and many distributions enable them by default.
@@ -15,11 +11,12 @@ pub fn disable_huge_pages() {
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
-/// macOS cannot lock all memory of a process.
+/// Only logs a warning, because macOS cannot lock all memory of a process.
+///
+/// # Errors
+/// Fails only on Linux.
 #[cfg(not(target_os = "linux"))]
-pub(crate) fn lock_memory(config: &crate::Config) -> Result<(), crate::StartError> {
-    if config.memory_lock {
-        tracing::warn!("--memory-mlock has no effect on this system");
-    }
+pub fn lock_memory() -> Result<(), String> {
+    tracing::warn!("--memory-mlock has no effect on this system");
     Ok(())
 }

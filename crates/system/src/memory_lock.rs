@@ -2,8 +2,6 @@
 
 use std::hint::black_box;
 
-use etched_datadir::error::StartError;
-use etched_member::state::config::Config;
 use rustix::io::Errno;
 use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{Resource, getrlimit};
@@ -12,11 +10,8 @@ use rustix::process::{Resource, getrlimit};
 /// pages, such as most of a stack, take no memory.
 ///
 /// # Errors
-/// Returns [`StartError::MemoryLock`] if the system does not allow locking even the currently mapped memory.
-pub(crate) fn lock_memory(config: &Config) -> Result<(), StartError> {
-    if !config.memory_lock {
-        return Ok(());
-    }
+/// Returns the reason if the system does not allow locking even the currently mapped memory.
+pub fn lock_memory() -> Result<(), String> {
     let limit = getrlimit(Resource::Memlock).current;
     match lock(limit, &|flags| mlockall(flags)) {
         Ok(Locked::Everything) => tracing::info!("locked the memory of the process"),
@@ -40,7 +35,7 @@ pub(crate) fn lock_memory(config: &Config) -> Result<(), StartError> {
                     )
                 },
             );
-            return Err(StartError::MemoryLock { reason });
+            return Err(reason);
         }
     }
     Ok(())

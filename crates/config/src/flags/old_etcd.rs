@@ -1,5 +1,7 @@
 //! The flags of etcd 3.4 to 3.6 that etcd 3.7 has removed, and how etched interprets each of them.
 
+use etched_settings::Gate;
+
 use super::Flag;
 
 /// The current equivalent of an old flag.
@@ -8,7 +10,7 @@ pub enum Successor {
     /// The value is passed to this flag.
     Flag(&'static Flag),
     /// The old flag sets this feature gate.
-    Gate(&'static str),
+    Gate(Gate),
     /// The old flag sets the log level to `debug`.
     Debug,
     /// The old flag's value is passed to `log-outputs`.
@@ -49,15 +51,18 @@ const GRADUATED: [&str; 19] = [
 
 /// The successor of the old flag or config key `name`. None if there was no such setting.
 pub fn successor(name: &str) -> Option<Successor> {
-    use Successor::{Debug, Gate, LogOutput, NoEffect, V2Api, V2Discovery, V2Proxy};
+    use Successor::{Debug, LogOutput, NoEffect, V2Api, V2Discovery, V2Proxy};
+    let gate = Successor::Gate;
     let flag = |name| super::find(name).map(Successor::Flag);
     Some(match name {
-        "experimental-compact-hash-check-enabled" => Gate("CompactHashCheck"),
-        "experimental-enable-lease-checkpoint" => Gate("LeaseCheckpoint"),
-        "experimental-enable-lease-checkpoint-persist" => Gate("LeaseCheckpointPersist"),
-        "experimental-initial-corrupt-check" => Gate("InitialCorruptCheck"),
-        "experimental-stop-grpc-service-on-defrag" => Gate("StopGRPCServiceOnDefrag"),
-        "experimental-txn-mode-write-with-shared-buffer" => Gate("TxnModeWriteWithSharedBuffer"),
+        "experimental-compact-hash-check-enabled" => gate(Gate::CompactHashCheck),
+        "experimental-enable-lease-checkpoint" => gate(Gate::LeaseCheckpoint),
+        "experimental-enable-lease-checkpoint-persist" => gate(Gate::LeaseCheckpointPersist),
+        "experimental-initial-corrupt-check" => gate(Gate::InitialCorruptCheck),
+        "experimental-stop-grpc-service-on-defrag" => gate(Gate::StopGRPCServiceOnDefrag),
+        "experimental-txn-mode-write-with-shared-buffer" => {
+            gate(Gate::TxnModeWriteWithSharedBuffer)
+        }
         // The key of a config file has one more dash than the flag.
         "experimental-snapshot-catch-up-entries" => flag("snapshot-catchup-entries")?,
         "log-output" => LogOutput,

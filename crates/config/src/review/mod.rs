@@ -16,7 +16,8 @@ use std::fmt::{Debug, Write as _};
 use std::path::Path;
 use std::sync::mpsc::{Sender, channel};
 
-use etched_server::{Config, Gate, MoveStep, check_move};
+use etched_datadir::takeover::{MoveStep, MoveVerdict};
+use etched_settings::{Config, Gate};
 use tracing::field::Field;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
@@ -24,21 +25,28 @@ use crate::flags::{self, Group};
 use crate::old_etcd_settings::{self, ExistingData};
 use crate::settings::{Logging, Settings, logging};
 use crate::values::Values;
-use crate::{arguments, environment, feature_gates, sources};
+use crate::{arguments, environment, sources};
 use etched_logging::Output;
 pub use findings::{Directory, MemberSettings, Review};
 use invocation::Invocation;
+
+/// The server's check of an etcd data directory, its certificates and its peers.
+pub type MoveCheck = fn(&Config, MoveStep) -> MoveVerdict;
 
 /// Returns the names of all settings that only etched accepts.
 pub fn all_etched_only_settings() -> Vec<String> {
     etched_only_settings(None)
 }
 
-/// Reviews the settings in the file at `path`, or the default settings if `path` is `None`.
+/// Reviews the settings in the file at `path`, or the default settings if `path` is `None`. With a
+/// `directory`, also runs the given check on it.
 ///
 /// # Errors
 /// Fails if the file cannot be read, or if the complete settings cannot be determined from it.
-pub fn review(path: Option<&Path>, directory: Option<&Directory>) -> Result<Review, String> {
+pub fn review(
+    path: Option<&Path>,
+    directory: Option<(&Directory, MoveCheck)>,
+) -> Result<Review, String> {
     let (sender, warnings) = channel();
     let mut review = tracing::subscriber::with_default(Warnings(sender), || {
         let invocations = path.map_or_else(|| Ok(vec![Invocation::default()]), file::read);
@@ -58,7 +66,7 @@ pub fn review(path: Option<&Path>, directory: Option<&Directory>) -> Result<Revi
 
 /// Reviews all invocations. A Compose file can define several members, and `directory` may belong to any of them, so
 /// the settings of every member must pass.
-fn check_all(invocations: &[Invocation], directory: Option<&Directory>) -> Review {
+fn check_all(invocations: &[Invocation], directory: Option<(&Directory, MoveCheck)>) -> Review {
     let mut combined = Review::default();
     for invocation in invocations {
         let mut review = Review::default();
@@ -85,7 +93,7 @@ fn check_all(invocations: &[Invocation], directory: Option<&Directory>) -> Revie
 
 fn check(
     invocation: &Invocation,
-    directory: Option<&Directory>,
+    directory: Option<(&Directory, MoveCheck)>,
     review: &mut Review,
 ) -> Result<(), String> {
     let mut values = Values::default();
@@ -104,7 +112,8 @@ fn check(
     let Settings { config, logging, .. } = settings.map_err(|error| error.to_string())?;
     review.refused.extend(missing_log_directory(invocation, &logging));
     review.lockouts = lockouts(&config);
-    if let Some(Directory { data_dir, wal_dir, is_copy }) = directory.cloned() {
+    if let Some((directory, check_move)) = directory {
+        let Directory { data_dir, wal_dir, is_copy } = directory.clone();
         // The members in a Compose file communicate on a private network, so they cannot be queried from here.
         let is_unreachable = is_copy || invocation.service.is_some();
         let step = if is_unreachable { MoveStep::Rehearsal } else { MoveStep::Check };
@@ -165,13 +174,12 @@ fn missing_log_directory(invocation: &Invocation, logging: &Logging) -> Option<S
 fn etched_only_settings(values: Option<&Values>) -> Vec<String> {
     let flags = flags::all().filter(|flag| flag.group == Group::Audit);
     let flags = flags.filter(|flag| values.is_none_or(|values| values.is_set(flag.name)));
-    let explicit =
-        values.map(|values| feature_gates::FeatureGates::default().inherited_from(&values.gates()));
-    let gates =
-        Gate::ALL.iter().filter(|gate| !gate.is_of_etcd()).map(|gate| gate.name()).filter(|gate| {
-            explicit.as_ref().is_none_or(|explicit| explicit.contains(&format!("{gate}=")))
-        });
-    flags.map(|flag| format!("--{}", flag.name)).chain(gates.map(str::to_owned)).collect()
+    let gates = Gate::ALL.iter().filter(|gate| !gate.is_of_etcd());
+    let gates = gates.filter(|gate| values.is_none_or(|values| values.gates().is_explicit(**gate)));
+    flags
+        .map(|flag| format!("--{}", flag.name))
+        .chain(gates.map(|gate| gate.name().to_owned()))
+        .collect()
 }
 
 /// A `tracing` subscriber that sends each warning to a channel as one line.

@@ -4,10 +4,11 @@ use std::net::UdpSocket;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use etched_server::{
-    AuthConfig, AutoCompaction, ClusterState, Config, Discovery, DnsDiscovery, Feature,
-    InitialMember, Listen, ListenAddress, Tls, TlsInfo, TlsVersion, TokenKind, TracingConfig,
-};
+use etched_authentication::{AuthConfig, TokenKind};
+use etched_client::srv::dns::DnsDiscovery;
+use etched_cluster::initial::{ClusterState, Discovery, InitialMember};
+use etched_settings::{AutoCompaction, Config, Listen, ListenAddress, Tls, TracingConfig};
+use etched_tls::{TlsInfo, Version as TlsVersion};
 use tracing::{info, warn};
 
 use super::{Logging, Settings, SettingsError, Urls};
@@ -123,7 +124,7 @@ pub(super) fn settings(values: &Values, logging: Logging, token: TokenKind) -> S
     settings
 }
 
-/// Builds the member's `Config`, except for the initial cluster and the root password.
+/// Builds the member's `Config`, except for the initial cluster, the audit log and the secrets.
 fn config(values: &Values, urls: &Urls, token: TokenKind) -> Config {
     let default = Config::default();
     let name = values.text("name");
@@ -199,11 +200,7 @@ fn config(values: &Values, urls: &Urls, token: TokenKind) -> Config {
         compact_hash_check_time: duration(values, "compact-hash-check-time"),
         warning_apply: duration(values, "warning-apply-duration"),
         warning_request: duration_or("warning-unary-request-duration", default.warning_request),
-        features: values
-            .gates()
-            .all()
-            .map(|(name, beta, enabled)| Feature { name, beta, enabled })
-            .collect(),
+        gates: values.gates().states,
         extensive_metrics: values.text("metrics") == "extensive",
         tracing: tracing_config(values),
         unsafe_no_fsync: values.bool("unsafe-no-fsync"),

@@ -14,7 +14,8 @@ mod token;
 mod unused_tls;
 mod validate;
 
-use etched_server::{Config, DnsDiscovery};
+use etched_client::srv::dns::DnsDiscovery;
+use etched_settings::Config;
 
 use crate::values::Values;
 use etched_cli::urls::Url;

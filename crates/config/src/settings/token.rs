@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tracing::warn;
 
+use etched_authentication::{JwtOptions, TokenKind};
 use etched_cli::go_values::GoDuration;
-use etched_server::{JwtOptions, TokenKind};
 
 /// The default TTL of a JWT.
 const TTL_DEFAULT: Duration = Duration::from_secs(5 * 60);

@@ -23,7 +23,7 @@ pub(super) fn check(settings: &Settings) -> Result<(), SettingsError> {
 }
 
 /// `prefix` begins the names of the port's flags.
-fn check_port(tls: &etched_server::Tls, urls: &[Url], prefix: &str) -> Result<(), SettingsError> {
+fn check_port(tls: &etched_settings::Tls, urls: &[Url], prefix: &str) -> Result<(), SettingsError> {
     let is_peer = !prefix.is_empty();
     let side = if is_peer { "peer" } else { "client" };
     let info = &tls.info;

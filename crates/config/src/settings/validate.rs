@@ -10,7 +10,8 @@ use super::error::SettingsError;
 use crate::flags::FlagSupport;
 use crate::values::Values;
 use etched_cli::urls::{Scheme, Url};
-use etched_server::{Gate, Tls, TlsVersion};
+use etched_settings::{Gate, Tls};
+use etched_tls::Version as TlsVersion;
 
 const ELECTION_TIMEOUT_MAX_MS: u64 = 50_000;
 
@@ -73,7 +74,7 @@ pub(super) fn warn_without_effect(values: &Values) {
             warn!(flag = flag.name, reason, "a setting has no effect in etched");
         }
     }
-    for (gate, _) in values.gates().changed() {
+    for (gate, _) in values.gates().states.changed() {
         if let Some(reason) = gate.why_without_effect() {
             warn!("feature-gate" = gate.name(), reason, "a setting has no effect in etched");
         }

@@ -59,6 +59,27 @@ pub(crate) const LEARNERS_UNKNOWN: usize = usize::MAX;
 /// The magic number that follows the 16-byte page header in a bbolt meta page.
 const BBOLT_MAGIC: [u8; 4] = 0xED0C_DAED_u32.to_le_bytes();
 
+/// The occasion on which the settings and the peers are checked before a conversion.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MoveStep {
+    /// A rehearsal, which opens no connections.
+    Rehearsal,
+    /// `migrate --check`, which queries peers only if their releases can prevent the start.
+    Check,
+    /// A real start, which always queries peers and warns about old patch releases.
+    Start,
+}
+
+/// The result of checking the settings and the peers before a migration.
+#[derive(Debug, Default)]
+pub struct MoveVerdict {
+    /// The reasons why the member would not start.
+    pub refused: Vec<String>,
+    /// A requirement that could not be verified because some peers were unreachable. The member starts if those peers
+    /// are all stopped.
+    pub condition: Option<String>,
+}
+
 /// The lock on etcd's database. Hold it until the log is locked, so that a waiting etcd cannot open the log.
 #[derive(Debug)]
 pub struct LockedDatabase<F>(#[allow(dead_code, reason = "held for its lock")] DiskSource<F>);

@@ -6,6 +6,6 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    etched_server::disable_huge_pages();
+    etched_system::disable_huge_pages();
     etchedutl::main()
 }

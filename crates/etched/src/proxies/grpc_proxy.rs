@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use etched_proxy::StartError;
 use etched_proxy::grpc::{self, KeepAlive, Resolver, Settings};
-use etched_server::{TlsInfo, TlsVersion, check_cipher_suites, self_signed};
+use etched_tls::{TlsInfo, Version as TlsVersion, check_cipher_suites, self_signed};
 
 use super::{DISCOVERY_NAME, ENDPOINTS, INSECURE_DISCOVERY, LISTEN, discovery};
 use etched_cli::cobra::{Flag, ParsedArguments};

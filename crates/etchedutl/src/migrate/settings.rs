@@ -4,7 +4,8 @@ use std::path::Path;
 
 use etched_cli::cobra::ParsedArguments;
 use etched_cli::flags;
-use etched_config::review::{self, Directory, Review};
+use etched_config::review::{self, Directory, MoveCheck, Review};
+use etched_member::start::preflight::check_move;
 
 use crate::Failure;
 
@@ -20,6 +21,7 @@ pub(super) fn review(
     directory: Option<&Directory>,
 ) -> Result<Review, Failure> {
     let path = args.text(&FILE);
+    let directory = directory.map(|directory| (directory, check_move as MoveCheck));
     review::review((!path.is_empty()).then(|| Path::new(path)), directory)
         .map_err(|reason| Failure::Failed(format!("cannot read the settings in {path}: {reason}")))
 }

@@ -5,6 +5,7 @@
 //! ```
 //! The transport only puts events into the inbox. The raft thread handles them.
 
+pub mod dialer;
 pub mod links;
 pub mod local_address;
 pub mod receive_snapshot;

@@ -238,7 +238,7 @@ mod tests {
 
     use super::*;
     use crate::leases::local::renew_one;
-    use crate::state::config::{Config, Feature};
+    use crate::state::config::{Config, Gate};
     use crate::state::member::MemberState;
     use crate::testing;
 
@@ -295,11 +295,10 @@ mod tests {
 
     #[test]
     fn leader_checkpoints_remaining_ttl_when_the_gate_is_enabled() {
-        let gate = Feature { name: "LeaseCheckpoint", beta: false, enabled: true };
         let config = Config {
             // A checkpoint records less than the full TTL only after at least one second has passed.
             lease_checkpoint_interval: Duration::from_millis(1100),
-            features: vec![gate],
+            gates: [(Gate::LeaseCheckpoint, true)].into(),
             ..testing::config()
         };
         let disk = SimDisk::new();

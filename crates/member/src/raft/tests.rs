@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::start::bootstrap::MemberParts;
-use crate::state::config::{Config, Feature};
+use crate::state::config::{Config, Gate};
 use crate::testing;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -165,7 +165,7 @@ fn lease_expiry_does_not_revoke_a_new_lease_with_the_same_id() {
 fn checkpoint_of_a_revoked_lease_does_not_shorten_a_new_lease_with_the_same_id() {
     let config = Config {
         lease_checkpoint_interval: Duration::from_nanos(1),
-        features: vec![Feature { name: "LeaseCheckpoint", beta: false, enabled: true }],
+        gates: [(Gate::LeaseCheckpoint, true)].into(),
         ..testing::config()
     };
     let parts = testing::start_as(&SimDisk::new(), config).expect("the member starts");

@@ -1,4 +1,4 @@
-//! Read-only checks before a migration from etcd: certificates, memory locking, and the releases that the peers run.
+//! Read-only checks before a migration from etcd: certificates, and the releases that the peers run.
 //!
 //! A rehearsal, `migrate --check` and server startup all call [`check_move`]. They differ only in whether they query
 //! peers.
@@ -10,14 +10,14 @@ use etched_authentication::TokenProvider;
 use etched_cluster::member::Member;
 use etched_datadir::error::StartError;
 use etched_datadir::exchange::Exchange;
-use etched_datadir::takeover;
-use etched_member::cluster::older_etcd_releases::{self, ClusterConditions};
-use etched_member::cluster::peer_versions::Versions;
-use etched_member::peers::links::client::{PeerClient, PeerRequest};
-use etched_member::state::config::Config;
+use etched_datadir::takeover::{self, MoveStep, MoveVerdict};
+use etched_settings::Config;
 use tokio::task::JoinSet;
 
-use crate::tls_settings::read_only_dialer;
+use crate::cluster::older_etcd_releases::{self, ClusterConditions};
+use crate::cluster::peer_versions::Versions;
+use crate::peers::dialer::read_only_dialer;
+use crate::peers::links::client::{PeerClient, PeerRequest};
 
 /// Timeout for querying a peer's etcd release, when the answer can prevent startup.
 const PEER_TIMEOUT_MAX: Duration = Duration::from_secs(10);
@@ -28,7 +28,7 @@ fn peer_timeout(config: &Config) -> Duration {
 }
 
 /// Returns the reasons why startup would reject the certificates or the token keys. Generates no certificates.
-pub fn refused_certificates(config: &Config) -> Vec<String> {
+fn refused_certificates(config: &Config) -> Vec<String> {
     let sides = [("clients", &config.client_tls.info), ("members", &config.peer_tls.info)];
     let refused =
         sides.into_iter().filter(|(_, info)| !info.is_empty()).filter_map(|(side, info)| {
@@ -92,36 +92,6 @@ fn missing_certificate(config: &Config) -> Option<String> {
         .filter(|(_, tls)| tls.info.is_empty() && tls.auto_years.is_none())
         .find_map(|(addresses, _)| addresses.iter().find(|address| address.secure))?;
     Some(StartError::NoCertificate { address: address.place.to_string() }.to_string())
-}
-
-/// Locks the process's memory now, as `--memory-mlock` does later during startup.
-///
-/// # Errors
-/// Returns the reason if the system refuses.
-pub fn try_memory_lock() -> Result<(), String> {
-    let config = Config { memory_lock: true, ..Config::default() };
-    crate::system::lock_memory(&config).map_err(|error| error.to_string())
-}
-
-/// The caller of [`check_move`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MoveStep {
-    /// A rehearsal, which opens no connections.
-    Rehearsal,
-    /// `migrate --check`, which queries peers only if their releases can prevent the start.
-    Check,
-    /// A real start, which always queries peers and warns about old patch releases.
-    Start,
-}
-
-/// The result of checking the settings and the peers before a migration.
-#[derive(Debug, Default)]
-pub struct MoveVerdict {
-    /// The reasons why the member would not start.
-    pub refused: Vec<String>,
-    /// A requirement that could not be verified because some peers were unreachable. The member starts if those peers
-    /// are all stopped.
-    pub condition: Option<String>,
 }
 
 /// Decides whether a server with these settings may convert its etcd data directory. The files are validated later, by

@@ -10,7 +10,7 @@ use etched_datadir::error::StartError;
 use etched_datadir::load::OpenedFile;
 use etched_member::peers::links::client::PeerClient;
 use etched_member::repair::standby::{StandbyEndpoints, StandbyHost, Start, StartContext};
-use etched_member::state::config::Config;
+use etched_settings::Config;
 use etched_storage::{Options, Storage};
 use etched_wal::disk::PinnedDisk;
 use tokio::runtime::Runtime;

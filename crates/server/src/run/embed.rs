@@ -6,12 +6,11 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use etched_datadir::error::StartError;
-use etched_member::state::config::{Config, Listen, ListenAddress};
+use etched_settings::{Config, Listen, ListenAddress};
 use tokio::sync::watch;
 
-use crate::error::MemberError;
-use crate::run::{self, Exit, ExtraConfig, Process, Progress};
+use crate::error::{Error, ErrorKind};
+use crate::run::{self, Exit, Loaded, Process, Progress};
 
 /// How long [`start`] waits for peers that have to repair this member.
 const FIRST_START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -22,7 +21,7 @@ pub struct Handle {
     client_urls: Vec<String>,
     addresses: Vec<String>,
     is_ready: watch::Receiver<bool>,
-    end: watch::Receiver<Option<Result<(), MemberError>>>,
+    end: watch::Receiver<Option<Result<(), Error>>>,
     stop: watch::Sender<bool>,
     thread: Option<JoinHandle<()>>,
 }
@@ -36,25 +35,21 @@ pub struct Handle {
 /// If another server is using the data directory, this function blocks until that server exits, as etcd does.
 ///
 /// # Errors
-/// Returns a [`StartError`] whose one-line message says why the member cannot start.
-pub fn start(config: Config) -> Result<Handle, StartError> {
-    start_with(config, ExtraConfig::default())
-}
-
-pub(crate) fn start_with(config: Config, extras: ExtraConfig) -> Result<Handle, StartError> {
-    let io = |action: &str, source| StartError::Io { action: action.to_owned(), source };
+/// Fails if the settings are invalid, or the member cannot start for another reason.
+pub fn start(config: Config) -> Result<Handle, Error> {
+    let loaded = Loaded::new(&config)?;
     let (stop, stopped) = watch::channel(false);
     let (ready, is_ready) = watch::channel(false);
     let (ended, end) = watch::channel(None);
     // Only the first message is read.
     let (started, first_start) = mpsc::channel();
     let start_errors = started.clone();
-    let process = Process::new(config, extras, stopped, move |progress| match progress {
+    let process = Process::new(config, loaded, stopped, move |progress| match progress {
         Progress::Restarting => {}
         Progress::Started(running) => drop(started.send(Ok(running.addresses().to_vec()))),
         Progress::Ready => _ = ready.send_replace(true),
     });
-    let process = process.map_err(|error| io("start a runtime", error))?;
+    let process = process.map_err(|error| Error::io("start a runtime", error))?;
     // Limit the wait for peers, because the caller does not yet have a `Handle` with which to cancel the wait.
     process.deadline.set(Some(Instant::now() + FIRST_START_TIMEOUT));
     let config = process.config.clone();
@@ -63,19 +58,19 @@ pub(crate) fn start_with(config: Config, extras: ExtraConfig) -> Result<Handle, 
             Exit::Stopped => None,
             Exit::Removed => Some(Ok(())),
             Exit::NotStarted(error) => {
-                let failure = MemberError(error.to_string());
-                drop(start_errors.send(Err(error)));
-                Some(Err(failure))
+                let error = Error::from(error);
+                drop(start_errors.send(Err(error.clone())));
+                Some(Err(error))
             }
             Exit::Failed(running, failure) => {
                 running.abandon();
-                Some(Err(MemberError(failure.message)))
+                Some(Err(failure.into()))
             }
         });
     };
     let thread = Some(run::spawn("member", run_member));
     let addresses = first_start.recv().unwrap_or_else(|_| {
-        Err(io("start the member", std::io::Error::other("its thread ended")))
+        Err(Error::io("start the member", std::io::Error::other("its thread ended")))
     })?;
     let client_urls = config.client.iter().map(url).collect();
     Ok(Handle { config, client_urls, addresses, is_ready, end, stop, thread })
@@ -115,12 +110,12 @@ impl Handle {
     ///
     /// # Errors
     /// Fails if the member has stopped or was removed from the cluster.
-    pub async fn ready(&self) -> Result<(), MemberError> {
+    pub async fn ready(&self) -> Result<(), Error> {
         let is_ready = self.is_ready.clone().wait_for(|is_ready| *is_ready).await.is_ok();
         if is_ready && self.end.borrow().is_none() {
             return Ok(());
         }
-        self.wait().await.and_then(|()| Err(MemberError(run::REMOVED.to_owned())))
+        self.wait().await.and_then(|()| Err(Error::new(ErrorKind::Cluster, run::REMOVED)))
     }
 
     /// Waits until the member stops by itself. Returns `Ok` if it was removed from the cluster, in which case its data
@@ -129,10 +124,10 @@ impl Handle {
     /// # Errors
     /// Returns the failure that stopped the member. Its threads exit, and it can be started again. After a panic,
     /// however, its data directory may stay locked until the process exits.
-    pub async fn wait(&self) -> Result<(), MemberError> {
+    pub async fn wait(&self) -> Result<(), Error> {
         let mut end = self.end.clone();
         let end = end.wait_for(Option::is_some).await.ok().and_then(|end| end.clone());
-        end.unwrap_or_else(|| Err(MemberError("the member's thread ended".to_owned())))
+        end.unwrap_or_else(|| Err(Error::new(ErrorKind::Other, "the member's thread ended")))
     }
 
     /// Stops the member gracefully, and blocks until it has stopped. The member transfers leadership, ends open

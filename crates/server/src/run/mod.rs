@@ -30,21 +30,21 @@ use etched_member::peers::links::received_snapshots::ReceivedSnapshots;
 use etched_member::raft::interface::event::Event;
 use etched_member::repair::evidence::damage::{Damage, DataFault};
 use etched_member::repair::evidence::files::RepairFiles;
-use etched_member::repair::protocol::ticket::JoinSecret;
 use etched_member::repair::standby::{self, StartContext};
 use etched_member::start::bootstrap::initial_cluster::InitialCluster;
 use etched_member::start::bootstrap::open_storage::open_storage;
 use etched_member::start::bootstrap::running_cluster::refuse_running_cluster;
 use etched_member::start::bootstrap::{self, MemberParts};
 use etched_member::start::supervisor::Exit;
-use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 use etched_member::watch::catch_up;
+use etched_settings::{AuditLog, Config};
 use etched_storage::Storage;
 use etched_wal::disk::{Disk, RealDisk};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
+use crate::error::{Error, ErrorKind};
 use crate::grpc_dialer::GrpcDialer;
 use crate::listen::{self, ConnectionLimits, Listener, Ports};
 use crate::{join_cluster, limits, memory_limit};
@@ -56,7 +56,6 @@ mod process;
 mod serving;
 mod span_exporter;
 
-pub(crate) use embed::start_with;
 pub use embed::{Handle, start};
 pub use process::report_damage_on_panic;
 use process::{Process, Progress};
@@ -68,21 +67,25 @@ const REMOVED: &str = "the member has been permanently removed from the cluster"
 /// How long a removed member keeps serving, as in etcd.
 const REMOVED_DELAY: Duration = Duration::from_secs(1);
 
-/// Settings that are not part of [`Config`].
-#[derive(Clone, Default)]
-pub(crate) struct ExtraConfig {
-    pub(crate) audit: Option<Audit>,
-    pub(crate) join_secret: Option<JoinSecret>,
-    pub(crate) memory_limit: Option<usize>,
-    pub(crate) loaded: Loaded,
-}
-
 /// What the first start sets up for all restarts within the process, which must not fail on it. Clones share it.
 /// [`Ports`] keeps the certificates.
 #[derive(Clone, Default)]
 pub(crate) struct Loaded {
     token_keys: TokenKeys,
     has_locked_memory: Arc<AtomicBool>,
+    audit: Option<Audit>,
+}
+
+impl Loaded {
+    /// Validates the settings, and starts the audit log.
+    fn new(config: &Config) -> Result<Self, Error> {
+        config.validate().map_err(|reason| Error::new(ErrorKind::Settings, reason))?;
+        let start =
+            |log: &AuditLog| Audit::start(&config.name, log.excluded().to_vec(), log.output());
+        let audit = config.audit.as_ref().map(start).transpose();
+        let audit = audit.map_err(|error| Error::io("start the audit log", error))?;
+        Ok(Self { audit, ..Self::default() })
+    }
 }
 
 /// A member's threads.
@@ -111,26 +114,29 @@ pub(crate) struct Handover {
     state: KeptState,
 }
 
-/// Runs a member until SIGTERM or SIGINT.
+/// Runs a member until SIGTERM or SIGINT. If the data directory is in use, waits until it is released, as etcd does.
 ///
 /// # Errors
-/// Returns a one-line message if the server could not start or had to stop.
-pub fn run(config: Config) -> Result<(), String> {
-    run_with(config, ExtraConfig::default())
+/// Fails if the settings are invalid, or if the member could not start or had to stop.
+pub fn run(config: Config) -> Result<(), Error> {
+    let loaded = Loaded::new(&config)?;
+    let result = run_loaded(config, loaded.clone());
+    loaded.audit.inspect(Audit::flush);
+    result
 }
 
-pub(crate) fn run_with(config: Config, extras: ExtraConfig) -> Result<(), String> {
+fn run_loaded(config: Config, loaded: Loaded) -> Result<(), Error> {
     let exit_by_signal = config.exit_by_signal;
-    let runtime = runtime().map_err(|error| error.to_string())?;
+    let runtime = runtime().map_err(|error| Error::io("start a runtime", error))?;
     let signals = runtime.block_on(async { Signals::new() });
-    let mut signals = signals.map_err(|error| format!("cannot listen for signals: {error}"))?;
+    let mut signals = signals.map_err(|error| Error::io("listen for signals", error))?;
     let (stop, stopped) = watch::channel(false);
     let (starting_sender, mut is_starting) = watch::channel(true);
-    let process = Process::new(config, extras, stopped, move |progress| match progress {
+    let process = Process::new(config, loaded, stopped, move |progress| match progress {
         Progress::Ready => systemd::ready(),
         progress => _ = starting_sender.send_replace(matches!(progress, Progress::Restarting)),
     });
-    let mut process = process.map_err(|error| error.to_string())?;
+    let mut process = process.map_err(|error| Error::io("start a runtime", error))?;
     process.enable_reexec();
     let config = process.config.clone();
     let crashes = Arc::clone(&process.crashes);
@@ -149,31 +155,30 @@ pub(crate) fn run_with(config: Config, extras: ExtraConfig) -> Result<(), String
         signal
     };
     let files = RepairFiles::new(RealDisk, &config);
-    let advice = |damage| standby::advice(&config, &files, &damage);
-    match runtime.block_on(run_until_signal(run_member, interrupt))? {
+    let advice = |damage| Error::new(ErrorKind::Data, standby::advice(&config, &files, &damage));
+    let ended = runtime.block_on(run_until_signal(run_member, interrupt));
+    match ended.map_err(|reason| Error::new(ErrorKind::Other, reason))? {
         Err(signal) => {
             crashes.record_clean_stop();
-            reraise_signal(signal, exit_by_signal)
+            reraise_signal(signal, exit_by_signal);
         }
         Ok(Exit::Stopped) => {
             tracing::info!("closed etcd server");
-            stopped_by.map_or(Ok(()), |signal| reraise_signal(signal, exit_by_signal))
-        }
-        Ok(Exit::Removed | Exit::NotStarted(StartError::Removed)) => {
-            report_removal();
-            Ok(())
-        }
-        Ok(Exit::NotStarted(error)) => {
-            Err(Damage::from_start_error(&error, &RealDisk, &config.paths())
-                .map_or_else(|| error.to_string(), advice))
-        }
-        Ok(Exit::Failed(_, Failure { cause, message })) => match cause {
-            Cause::Data(DataFault::Damage(damage)) => {
-                Err(advice(Damage { reason: message, ..damage }))
+            if let Some(signal) = stopped_by {
+                reraise_signal(signal, exit_by_signal);
             }
-            _ => Err(message),
-        },
+        }
+        Ok(Exit::Removed | Exit::NotStarted(StartError::Removed)) => report_removal(),
+        Ok(Exit::NotStarted(error)) => {
+            let damage = Damage::from_start_error(&error, &RealDisk, &config.paths());
+            return Err(damage.map_or_else(|| error.into(), advice));
+        }
+        Ok(Exit::Failed(_, Failure { cause: Cause::Data(DataFault::Damage(damage)), message })) => {
+            return Err(advice(Damage { reason: message, ..damage }));
+        }
+        Ok(Exit::Failed(_, failure)) => return Err(failure.into()),
     }
+    Ok(())
 }
 
 /// Logs that the member was removed. The exit code is 0, so that an init system does not restart the member.
@@ -200,11 +205,10 @@ async fn run_until_signal<T: Send + 'static>(
 }
 
 /// Terminates the process by re-raising the signal, as etcd does, so that the parent process can see the cause.
-fn reraise_signal(signal: i32, exit_by_signal: bool) -> Result<(), String> {
+fn reraise_signal(signal: i32, exit_by_signal: bool) {
     if exit_by_signal && std::process::id() != 1 {
         let _ = signal_hook::low_level::emulate_default_handler(signal);
     }
-    Ok(())
 }
 
 /// Waits until the member begins to stop, either because `stop` completes or for an internal reason. Calls `ready` once
@@ -267,14 +271,14 @@ pub(crate) fn start_on<D: Disk>(
     ports: &Ports,
     received: &ReceivedSnapshots,
     context: StartContext,
-    ExtraConfig { audit, join_secret, memory_limit, loaded }: ExtraConfig,
+    loaded: Loaded,
     handover: &mut Option<Handover>,
 ) -> Result<RunningMember, StartError> {
     let io = |action: &str| {
         let action = action.to_owned();
         move |source| StartError::Io { action, source }
     };
-    let (config, budgets) = memory_limit::apply_budgets(config, memory_limit);
+    let (config, budgets) = memory_limit::apply_budgets(config);
     let has_log = etched_wal::exists(&disk, &config.paths().wal)?;
     if !has_log && context.joined.is_none() {
         root_user::check(&config)?;
@@ -284,8 +288,8 @@ pub(crate) fn start_on<D: Disk>(
     }
     limits::warn_of_limits(&config);
     limits::warn_of_permissions(&config);
-    if !loaded.has_locked_memory.swap(true, Ordering::Relaxed) {
-        crate::system::lock_memory(&config)?;
+    if config.memory_lock && !loaded.has_locked_memory.swap(true, Ordering::Relaxed) {
+        etched_system::lock_memory().map_err(|reason| StartError::MemoryLock { reason })?;
     }
     let connection_limits = match handover {
         Some(Handover { network, .. }) => network.limits.clone(),
@@ -316,7 +320,7 @@ pub(crate) fn start_on<D: Disk>(
         Some(Handover { network, .. }) => network.threads,
         None => network_threads::limit(&config, budgets.limit),
     };
-    memory_limit::report(&config, budgets, memory_limit, threads);
+    memory_limit::report(&config, budgets, threads);
     let tokens = loaded
         .token_keys
         .provider(&config.auth)
@@ -345,9 +349,8 @@ pub(crate) fn start_on<D: Disk>(
     // Create one mailbox for each network thread, plus one for the dedicated thread that handles peer traffic.
     let environment = bootstrap::Environment {
         links: NetworkSetup::Sockets(dialer, peers.handle().clone()),
-        audit,
+        audit: loaded.audit,
         tracer,
-        join_secret,
         budgets,
         watches: handover.as_ref().map(|handover| handover.state.watches()),
         ..bootstrap::Environment::new(peer_client, threads + 1)

@@ -15,14 +15,14 @@ use etched_member::repair::evidence::files::RepairFiles;
 use etched_member::repair::standby::{self, Start, StartContext};
 use etched_member::start::bootstrap::MemberParts;
 use etched_member::start::supervisor::{Exit, Host, StopMode, Supervisor};
-use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
+use etched_settings::Config;
 use etched_wal::disk::{Disk, PinnedDisk};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 
 use super::{
-    ExtraConfig, Handover, RunningMember, Threads, join, run_blocking, start_on, until_stopping,
+    Handover, Loaded, RunningMember, Threads, join, run_blocking, start_on, until_stopping,
 };
 use crate::crashes::CrashRecord;
 use crate::listen::Ports;
@@ -60,7 +60,7 @@ pub(super) struct Process<F> {
     pub(super) config: Config,
     /// The time at which the first start stops waiting for peers.
     pub(super) deadline: Cell<Option<Instant>>,
-    extras: ExtraConfig,
+    loaded: Loaded,
     /// Its pins last across restarts, so that a restart cannot open or repair data that was moved into place.
     disk: PinnedDisk,
     /// The state that is passed on to the next start when the member restarts to install a snapshot.
@@ -79,7 +79,7 @@ impl<F: Fn(Progress<'_>)> Process<F> {
     /// Creates the state, and assigns ephemeral ports wherever `config` has port 0.
     pub(super) fn new(
         config: Config,
-        extras: ExtraConfig,
+        loaded: Loaded,
         stopped: watch::Receiver<bool>,
         notify: F,
     ) -> std::io::Result<Self> {
@@ -95,7 +95,7 @@ impl<F: Fn(Progress<'_>)> Process<F> {
             crashes: Arc::new(CrashRecord::new(disk.clone(), &config)),
             config,
             deadline,
-            extras,
+            loaded,
             disk,
             handover: Cell::new(None),
             replaced: Cell::new(None),
@@ -118,10 +118,8 @@ impl<F: Fn(Progress<'_>)> Process<F> {
     /// Blocks until the member exits.
     pub(super) fn run(self) -> Exit<RunningMember> {
         let config = self.config.clone();
-        let secret = self.extras.join_secret.clone();
         config.paths().pin_directories(&self.disk);
-        let run =
-            Supervisor::new(&self, self.disk.clone(), config, secret, self.has_panicked).run();
+        let run = Supervisor::new(&self, self.disk.clone(), config, self.has_panicked).run();
         let exit = run_blocking(run);
         self.ports.release();
         if matches!(exit, Exit::NotStarted(_)) && self.is_cancelled() {
@@ -175,7 +173,7 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
         received: &ReceivedSnapshots,
         context: StartContext,
     ) -> Result<RunningMember, StartError> {
-        let extras = self.extras.clone();
+        let loaded = self.loaded.clone();
         let mut handover = self.handover.take();
         let started = self.with_data_dir_check(|| {
             start_on(
@@ -184,7 +182,7 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
                 &self.ports,
                 received,
                 context,
-                extras,
+                loaded,
                 &mut handover,
             )
         });

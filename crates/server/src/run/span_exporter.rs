@@ -15,7 +15,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use etched_member::spans::Tracer;
-use etched_member::state::config::TracingConfig;
+use etched_settings::TracingConfig;
 use opentelemetry::{Context, KeyValue};
 use opentelemetry_otlp::{
     RetryPolicy, SpanExporter as OtlpExporter, WithExportConfig, WithTonicConfig,

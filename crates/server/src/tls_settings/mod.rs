@@ -3,42 +3,18 @@
 mod monitor;
 mod port;
 
-use std::io;
 use std::sync::{Arc, OnceLock, mpsc};
-use std::time::Duration;
 
 use etched_api::connection::Service;
 use etched_api::http::PortKind;
 use etched_api::state::Certificates;
 use etched_datadir::error::StartError;
-use etched_member::peers::local_address::local_address;
-use etched_member::state::config::Config;
-use etched_transport::{ClientTls, Dialer};
+use etched_member::peers::dialer::{dialer, peer_tls_client};
+use etched_settings::Config;
+use etched_transport::Dialer;
 
 use etched_net::tls_accept::{TlsAcceptor, warn_unsupported_suites};
 use port::PortTls;
-
-/// Like [`TlsSettings::peer_dialer`], but generates no certificate. Peers with generated certificates do not request a
-/// client certificate.
-pub(crate) fn read_only_dialer(config: &Config) -> Result<Dialer, etched_tls::Error> {
-    let tls = &config.peer_tls;
-    let client = match tls.auto_years {
-        Some(_) if tls.info.is_empty() => port::peer_tls_client(config, &Default::default(), true),
-        _ => port::peer_tls_client(config, &tls.info, false),
-    };
-    Ok(dialer(config, Arc::new(client?)))
-}
-
-fn dialer(config: &Config, client: Arc<etched_tls::Client>) -> Dialer {
-    let watcher = Arc::clone(&client);
-    let tls = ClientTls {
-        config: Arc::new(move || client.config().map_err(io::Error::other)),
-        until_revoked: Arc::new(move |chain| Box::pin(watcher.until_revoked(chain))),
-        reason: etched_tls::describe_error,
-    };
-    let timeout = config.election_timeout + Duration::from_secs(1);
-    Dialer::new(timeout, Some(tls)).with_local_address(local_address(config))
-}
 
 fn warn_of_shared_ca(client: &PortTls, peer: &PortTls) {
     if let Some(ca) =
@@ -92,7 +68,7 @@ impl TlsSettings {
         let client = match client.or(self.anonymous_client.get()) {
             Some(client) => client,
             None => {
-                let client = port::peer_tls_client(config, &config.peer_tls.info, false)?;
+                let client = peer_tls_client(config, &config.peer_tls.info, false)?;
                 self.anonymous_client.get_or_init(|| Arc::new(client))
             }
         };

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use etched_member::state::config::{Config, Listen, Tls};
+use etched_member::peers::dialer::{expected, peer_tls_client};
 use etched_net::tls_accept::TlsAcceptor;
+use etched_settings::{Config, Listen, Tls};
 use etched_tls::{Client, Error, Expected, Report, Server, TlsInfo};
 
 #[derive(Clone)]
@@ -93,24 +94,4 @@ impl PortTls {
         }
         report
     }
-}
-
-/// Builds the TLS client for connections to peers.
-pub(super) fn peer_tls_client(
-    config: &Config,
-    info: &TlsInfo,
-    is_generated: bool,
-) -> Result<Client, Error> {
-    // A certificate used only for outgoing connections needs no host names.
-    let urls = if info.client_cert_file.is_none() { &config.advertise_peer_urls[..] } else { &[] };
-    let client = Client::new(info, is_generated)?.with_renewal_checks(expected(urls, true));
-    match &config.peer_server_name {
-        Some(name) => client.with_server_name(name),
-        None => Ok(client),
-    }
-}
-
-fn expected(urls: &[String], is_mutual: bool) -> Expected {
-    let hosts = urls.iter().filter_map(|url| url.strip_prefix("https://")?.rsplit_once(':'));
-    Expected { hosts: hosts.map(|(host, _)| host.to_owned()).collect(), is_mutual }
 }

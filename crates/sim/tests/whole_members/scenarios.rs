@@ -7,7 +7,7 @@ use bytes::Bytes;
 use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_fuzz::Rng;
 use etched_member::leases::stream::Renewals;
-use etched_member::state::config::{Config, Feature};
+use etched_member::state::config::Config;
 use etched_member::state::gate::Gate;
 use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
@@ -112,7 +112,7 @@ fn no_entry_is_applied_twice_if_a_snapshot_is_newer_than_its_message() {
     };
     let drop_log_early = |config: &mut Config| {
         config.checkpoint_log_bytes = 1000;
-        config.features.push(Feature::of(Gate::KeepLogForAbsentMembers, false));
+        config.gates.set(Gate::KeepLogForAbsentMembers, false);
     };
     run_with(3, LOOPBACK, 1, drop_log_early, test);
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use etched_consensus::FlowLimits;
 use etched_fuzz::Rng;
 use etched_member::state::clock;
-use etched_member::state::config::{Config, Feature};
+use etched_member::state::config::{Config, Gate};
 use etched_sim::network::{FaultRates, Network};
 
 use crate::checks::Checks;
@@ -169,13 +169,12 @@ impl World {
 
 /// Settings with limits so small that a short run reaches them.
 fn config(rng: &mut Rng) -> Config {
-    let gate = |name| Feature { name, beta: false, enabled: true };
     Config {
         pre_vote: rng.chance(75),
         snapshot_catch_up_entries: rng.pick(&[0, 5, 20, 5000]),
         initial_cluster_state: etched_cluster::initial::ClusterState::Existing,
         max_learners: 2,
-        features: vec![gate("LeaseCheckpoint"), gate("LeaseCheckpointPersist")],
+        gates: [(Gate::LeaseCheckpoint, true), (Gate::LeaseCheckpointPersist, true)].into(),
         lease_checkpoint_interval: Duration::from_secs(rng.pick(&[3, 300])),
         // Without a cache, apply reads the disk for each old value.
         cache_bytes: rng.pick(&[0, 1 << 20]),

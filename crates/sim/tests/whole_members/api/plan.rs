@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use etched_authentication::AuthConfig;
 use etched_fuzz::Rng;
-use etched_member::state::config::{Config, Feature};
+use etched_member::state::config::Config;
 use etched_member::state::gate::Gate;
 use etched_system::Budgets;
 
@@ -167,9 +167,7 @@ pub(super) struct ProxySettings {
 
 impl Settings {
     pub(super) fn set_gate(&mut self, gate: Gate, is_enabled: bool) {
-        let feature = Feature::of(gate, is_enabled);
-        self.config.features.retain(|other| other.name != feature.name);
-        self.config.features.push(feature);
+        self.config.gates.set(gate, is_enabled);
     }
 }
 
@@ -315,7 +313,7 @@ fn config(rng: &mut Rng) -> Config {
         (Gate::StopGRPCServiceOnDefrag, 30),
     ];
     Config {
-        features: gates.map(|(gate, percent)| Feature::of(gate, rng.chance(percent))).into(),
+        gates: gates.map(|(gate, percent)| (gate, rng.chance(percent))).into(),
         snapshot_catch_up_entries: rng.pick(&[2, 5, 20, 5000]),
         lease_checkpoint_interval: Duration::from_secs(3),
         watch_progress_interval: millis(rng, &[700, 600_000]),

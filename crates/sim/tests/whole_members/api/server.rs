@@ -75,7 +75,7 @@ pub(super) async fn run_forever(world: Rc<World>, number: usize) {
         let server = Server::new(&world, number);
         let config = server.process.config.clone();
         machine.config.borrow_mut().force_new_cluster = false;
-        let supervisor = Supervisor::new(&server, machine.disk(), config, None, false);
+        let supervisor = Supervisor::new(&server, machine.disk(), config, false);
         tokio::select! {
             biased;
             () = machine.killed.notified() => {}

@@ -47,6 +47,24 @@ async fn a_member_that_has_stopped_has_written_its_audit_log()
     Ok(())
 }
 
+#[tokio::test(flavor = "current_thread")]
+async fn a_member_that_is_restarted_with_its_settings_continues_its_audit_log()
+-> Result<(), Box<dyn std::error::Error>> {
+    let dir = tempfile::tempdir()?;
+    let path = dir.path().join("audit.log");
+    let audit = Some(AuditLog::new(std::fs::File::create(&path)?));
+    let mut config = Config { audit, ..Config::in_directory(dir.path().join("data")) };
+    for lines in 1..=2 {
+        let member = etched_server::start(config)?;
+        member.ready().await?;
+        post(&member, "put", r#"{"key":"YQ=="}"#)?;
+        config = member.config().clone();
+        member.stop();
+        assert_eq!(std::fs::read_to_string(&path)?.lines().count(), lines);
+    }
+    Ok(())
+}
+
 fn refusal(builder: Builder) -> etched_server::Error {
     builder.start().err().expect("the start is refused")
 }
@@ -85,5 +103,12 @@ fn settings_that_the_command_refuses_are_refused_before_anything_is_written() {
             "{error}"
         );
     }
+    let unchecked = Config { gates: [(Gate::LeaseCheckpointPersist, true)].into(), ..config() };
+    let started = etched_server::start(unchecked.clone());
+    assert_eq!(started.err().map(|error| error.kind()), Some(ErrorKind::Settings));
+    assert_eq!(
+        etched_server::run(unchecked).map_err(|error| error.kind()),
+        Err(ErrorKind::Settings)
+    );
     assert!(!dir.path().join("data").exists());
 }
