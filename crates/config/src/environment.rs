@@ -16,6 +16,7 @@ use tracing::{info, warn};
 use crate::feature_gates::FeatureGates;
 use crate::flags::old_etcd::{self, OldSetting};
 use crate::flags::{self, Flag};
+use crate::text::{decode, decode_lossy};
 use crate::values::{ValueOrigin, Values};
 use etched_cli::go_values::{self, ValueError, quote};
 
@@ -78,7 +79,8 @@ pub fn from_process() -> Environment {
 /// Returns the secret that a member needs to join with the `AutoJoin` feature gate. Surrounding whitespace and a byte
 /// order mark are stripped, because Kubernetes fills variables from files.
 pub fn join_secret(environment: &Environment) -> Option<JoinSecret> {
-    let secret = environment.get("ETCHED_JOIN_SECRET")?.trim_start_matches('\u{feff}').trim();
+    let secret = decode_lossy(environment.get("ETCHED_JOIN_SECRET")?);
+    let secret = secret.trim();
     (!secret.is_empty()).then(|| JoinSecret::new(secret))
 }
 
@@ -93,21 +95,16 @@ pub fn root_password(environment: &Environment) -> Option<RootPassword> {
     let non_empty = |name| environment.get(name).filter(|value| !value.is_empty());
     // Strip a trailing newline or a byte order mark that an editor may have added. They are stripped from the variable
     // as well as from the file, because Kubernetes populates variables from files.
-    let password = |text: &str| {
-        text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']).to_owned().into()
-    };
+    let password = |text: &str| text.trim_end_matches(['\r', '\n']).to_owned().into();
     if let Some(text) = non_empty(ROOT_PASSWORD) {
-        return Some(password(text));
+        return Some(password(&decode_lossy(text)));
     }
     let path = non_empty(ROOT_PASSWORD_FILE)?;
     let bytes = std::fs::read(path).map_err(|error| go_values::io_reason(&error));
-    Some(bytes.and_then(|bytes| Ok(crate::yaml::utf8(&bytes)?.into_owned())).map_or_else(
-        |reason| {
-            let text = format!("cannot read {path}, which {ROOT_PASSWORD_FILE} names: {reason}");
-            RootPassword::unreadable(text)
-        },
-        |text| password(&text),
-    ))
+    Some(bytes.and_then(|bytes| Ok(password(&decode(&bytes)?))).unwrap_or_else(|reason| {
+        let text = format!("cannot read {path}, which {ROOT_PASSWORD_FILE} names: {reason}");
+        RootPassword::unreadable(text)
+    }))
 }
 
 /// Whether [`root_password`] returns a password. Reads no file.

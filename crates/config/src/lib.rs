@@ -23,6 +23,7 @@ pub mod old_etcd_settings;
 pub mod review;
 pub mod settings;
 pub mod sources;
+mod text;
 pub mod values;
 mod yaml;
 

@@ -6,7 +6,6 @@
 //! The parser checks the syntax. This module resolves plain scalars, because etcd's library follows YAML 1.1, where
 //! `yes` and `on` are true. A [`Node`] holds only JSON values, which is all that etcd's decoder receives.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
@@ -47,8 +46,8 @@ impl Node {
     /// its own, and further documents.
     pub(crate) fn parse_with_discarded(text: &[u8]) -> Result<(Self, Vec<Self>), String> {
         // Concatenating files can leave a byte order mark in the middle. etcd ignores the text after such a mark.
-        let text = utf8(text)?.replace("\n\u{feff}", "\n");
-        let parser = Parser::new_from_str(text.trim_start_matches('\u{feff}'));
+        let text = crate::text::decode(text)?.replace("\n\u{feff}", "\n");
+        let parser = Parser::new_from_str(&text);
         let mut reader =
             Reader { parser, anchors: HashMap::new(), nodes: 0, discarded: Vec::new() };
         let root = reader.document()?.unwrap_or(Self::Null);
@@ -105,21 +104,6 @@ impl Node {
             Self::List(_) => "a list",
             Self::Map(_) => "a map",
         }
-    }
-}
-
-/// Decodes `text` as UTF-16 if it starts with a UTF-16 byte order mark, and as UTF-8 otherwise.
-pub(crate) fn utf8(text: &[u8]) -> Result<Cow<'_, str>, String> {
-    let units = |from_bytes: fn([u8; 2]) -> u16| {
-        let (pairs, remainder) = text[2..].as_chunks::<2>();
-        let units = char::decode_utf16(pairs.iter().copied().map(from_bytes));
-        let text = units.collect::<Result<String, _>>().ok().filter(|_| remainder.is_empty());
-        text.map(Cow::Owned).ok_or_else(|| "invalid UTF-16".to_owned())
-    };
-    match text {
-        [0xff, 0xfe, ..] => units(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => units(u16::from_be_bytes),
-        _ => str::from_utf8(text).map(Cow::Borrowed).map_err(|error| error.to_string()),
     }
 }
 
@@ -392,7 +376,10 @@ mod tests {
         for bytes in [plain.as_bytes(), marked.as_bytes(), &little_endian, &big_endian] {
             assert_eq!(parse(bytes), Ok(expected.clone()), "{bytes:?}");
         }
-        assert!(parse(b"name: M\xfcnchen").is_err(), "Latin-1 is refused as by etcd");
+        let latin_1 = parse(b"a: b\nname: M\xfcnchen");
+        assert_eq!(latin_1, Err("line 2 is not valid UTF-8".to_owned()), "etcd refuses it too");
+        let truncated = parse(&little_endian[..5]);
+        assert_eq!(truncated, Err("line 1 is not valid UTF-16LE".to_owned()));
         let joined = map([("a", text("b")), ("c", text("d"))]);
         assert_eq!(parse("\u{feff}a: b\n\u{feff}c: d\n"), Ok(joined));
     }

@@ -71,7 +71,7 @@ pub(super) fn read_file(path: &Path) -> Result<Sections, String> {
     }
     let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
     // Do not quote the line, which may contain a secret.
-    parse_sections(&String::from_utf8_lossy(&bytes)).map_err(|line| {
+    parse_sections(&encoding_rs::UTF_8.decode(&bytes).0).map_err(|line| {
         format!("line {line} is neither a [section] nor a setting inside a section")
     })
 }
@@ -82,7 +82,7 @@ fn parse_sections(text: &str) -> Result<Sections, usize> {
     let mut title = None;
     // The name and indentation of the last setting without a value, which is the parent of any nested settings.
     let mut parent: Option<(String, usize)> = None;
-    for (number, raw_line) in (1usize..).zip(text.trim_start_matches('\u{feff}').lines()) {
+    for (number, raw_line) in (1usize..).zip(text.lines()) {
         let line = raw_line.trim();
         let indent = raw_line.len() - raw_line.trim_start().len();
         if line.is_empty() || line.starts_with(['#', ';']) {

@@ -7,12 +7,12 @@ use etched_cli::go_values::io_reason;
 
 use super::words::{self, is_server};
 use crate::environment::Environment;
-use crate::yaml;
+use crate::text::decode_lossy;
 
 /// Maximum file size. Larger files are rejected.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// Reads a text file and removes any byte order mark. As in systemd and YAML, a line can end with LF, CR LF or CR.
+/// Reads a text file. As in systemd and YAML, a line can end with LF, CR LF or CR.
 pub(super) fn read_text(path: &Path) -> Result<String, String> {
     let mut bytes = Vec::new();
     let read =
@@ -20,8 +20,7 @@ pub(super) fn read_text(path: &Path) -> Result<String, String> {
     if read.map_err(|error| io_reason(&error))? as u64 > BYTES_MAX {
         return Err("it is too large for a file of settings".to_owned());
     }
-    let text = yaml::utf8(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes));
-    Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n"))
+    Ok(decode_lossy(&bytes).replace("\r\n", "\n").replace('\r', "\n"))
 }
 
 /// The text without comment lines. A line that ends with a backslash is joined to the next one with `separator`.

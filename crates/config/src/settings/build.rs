@@ -13,6 +13,7 @@ use tracing::{info, warn};
 
 use super::{Logging, Settings, SettingsError, Urls};
 use crate::initial_cluster::InitialCluster;
+use crate::text::decode_lossy;
 use crate::values::{Allowed, ValueOrigin, Values};
 use etched_cli::go_values::GoDuration;
 use etched_cli::urls::{Url, join};
@@ -53,10 +54,10 @@ fn audit(values: &Values, log_outputs: &[Output]) -> Result<Option<AuditOptions>
         // lines, because they may have spaces after commas, or may have been copied from a file.
         let is_exact = values.source(flag) == ValueOrigin::File;
         let items = values.texts(flag).iter().flat_map(|text| match is_exact {
-            true => vec![text.as_str()],
-            false => text.trim_start_matches('\u{feff}').lines().map(str::trim).collect(),
+            true => vec![text.clone()],
+            false => decode_lossy(text).lines().map(|line| line.trim().to_owned()).collect(),
         });
-        Vec::from_iter(items.filter(|text| !text.is_empty()).map(str::to_owned))
+        Vec::from_iter(items.filter(|text| !text.is_empty()))
     };
     let mut names = list_items("audit-log-outputs");
     let excluded = list_items("audit-log-exclude-prefixes");
