@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use etched_api::connection::Service;
 use etched_api::http::PortKind;
@@ -29,9 +29,7 @@ use tokio::task::{JoinSet, LocalSet};
 use super::network_threads::{self, ConnectionGuard, NetworkThread};
 use super::{join, runtime, spawn, thread_builder};
 use crate::bind::ListenSocket;
-use crate::listen::{
-    self, AcceptedStream, ConnectionCounter, ConnectionLimits, ListenEndpoint, Listener,
-};
+use crate::listen::{self, AcceptedStream, ConnectionLimits, ListenEndpoint, Listener};
 use crate::memory_limit;
 
 /// During shutdown, how long a thread waits for large reads and lingering connections.
@@ -333,7 +331,8 @@ async fn serve_connections<Permit: 'static>(
     mut connections: mpsc::UnboundedReceiver<AcceptedConnection<Permit>>,
     mut stopped: watch::Receiver<bool>,
 ) {
-    let open = ConnectionCounter::default();
+    // Each open connection holds a receiver.
+    let open = watch::Sender::new(());
     let drain_timeout = frontend.config.request_timeout();
     loop {
         let (endpoint, stream, slot) = tokio::select! {
@@ -342,14 +341,11 @@ async fn serve_connections<Permit: 'static>(
         };
         let frontend = Arc::clone(&frontend);
         let stopped = stopped.clone();
-        let guard = open.clone();
+        let guard = open.subscribe();
         tokio::task::spawn_local(async move {
             listen::serve(frontend, endpoint, stream, stopped).await;
             drop((guard, slot));
         });
     }
-    let deadline = Instant::now() + drain_timeout + THREADS_TIMEOUT;
-    while open.count() > 0 && Instant::now() < deadline {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    let _ = tokio::time::timeout(drain_timeout + THREADS_TIMEOUT, open.closed()).await;
 }
