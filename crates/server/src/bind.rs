@@ -7,7 +7,7 @@ use etched_settings::ListenAddress;
 use etched_net::tcp;
 
 /// A listening socket.
-pub enum ListenSocket {
+pub(crate) enum ListenSocket {
     /// A TCP socket bound to `host:port`.
     Tcp(std::net::TcpListener),
     /// A Unix domain socket bound to a path.
@@ -34,7 +34,7 @@ impl ListenSocket {
 ///
 /// # Errors
 /// Returns the operating system's error.
-pub fn bind(address: &ListenAddress, reuse_port: bool) -> io::Result<ListenSocket> {
+pub(crate) fn bind(address: &ListenAddress, reuse_port: bool) -> io::Result<ListenSocket> {
     match address {
         ListenAddress::Tcp(name) => tcp::bind(name, reuse_port).map(ListenSocket::Tcp),
         ListenAddress::Unix(path) => {
