@@ -3,11 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use etched_cli::go_values::{io_reason, quote};
-use etched_cli::initial_cluster::{BootstrapError, InitialCluster};
 use etched_cli::urls::{Url, UrlError};
+use etched_config::initial_cluster::{BootstrapError, InitialCluster};
+use etched_datadir::error::RestoreError;
+use etched_datadir::export::ExportError;
+use etched_datadir::offline::Offline;
+use etched_datadir::restore::Restore;
 use etched_migrate::{Release, restore_for};
 use etched_recover::check_complete;
-use etched_server::{ExportError, Offline, Restore, RestoreError};
 
 use crate::Failure;
 use crate::progress::with_progress_bar;
@@ -59,7 +62,9 @@ pub(crate) fn run(args: &ParsedArguments) -> Result<String, Failure> {
     log("restoring snapshot", &plan);
     let restored = with_progress_bar(|progress| match release {
         Some(release) => restore_for(release, &plan, progress),
-        None => Ok(etched_server::restore(&plan, &mut |done, total| progress.set(done, total))?),
+        None => Ok(etched_datadir::restore::restore(&plan, &mut |done, total| {
+            progress.set(done, total)
+        })?),
     });
     restored.map_err(|error| Failure::Failed(export_message(&error)))?;
     log("restored snapshot", &plan);

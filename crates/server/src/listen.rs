@@ -6,7 +6,6 @@
 use std::future::poll_fn;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -481,17 +480,6 @@ where
 
 /// Returns the socket underlying a stream.
 type SocketFdFn<S> = fn(&S) -> BorrowedFd<'_>;
-
-/// Counts the open connections of a network thread.
-#[derive(Clone, Default)]
-pub(crate) struct ConnectionCounter(Rc<()>);
-
-impl ConnectionCounter {
-    /// Number of open connections.
-    pub(crate) fn count(&self) -> usize {
-        Rc::strong_count(&self.0) - 1
-    }
-}
 
 #[cfg(test)]
 mod tests {

@@ -96,7 +96,7 @@ fn proxy_flags(files: &[TextFile]) -> BTreeSet<String> {
 
 /// Returns the feature gates that etcd also has, from their declaration table.
 fn gates(files: &[TextFile]) -> BTreeSet<String> {
-    let lines = quoted(files, "crates/member/src/state/gate.rs", "    ", "");
+    let lines = quoted(files, "crates/settings/src/gate.rs", "    ", "");
     let rows =
         lines.iter().filter_map(|row| row.split_once(", Alpha,").or(row.split_once(", Beta,")));
     rows.map(|(name, _)| name).chain(["AllAlpha", "AllBeta"]).map(str::to_owned).collect()

@@ -47,7 +47,7 @@ pub(super) fn run(args: &ParsedArguments, dir: &str, release: Release) -> Result
         }
         (InPlaceOutcome::Converted(kept_dirs), _) => {
             let kept_dirs: Vec<_> = kept_dirs.iter().map(|dir| dir.to_string_lossy()).collect();
-            let database = std::fs::metadata(etched_server::store_file(Path::new(dir)));
+            let database = std::fs::metadata(etched_datadir::offline::store_file(Path::new(dir)));
             Ok(format!(
                 "{dir} now is a data directory of {release}\n{}{}remove {} once etcd is working, and never start a \
                  server from it\n",

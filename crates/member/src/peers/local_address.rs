@@ -38,16 +38,13 @@ fn routable_ip(url: &str) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::config::Feature;
-
     use super::*;
 
     #[test]
     fn local_address_is_the_first_routable_advertised_ip() {
         let local = |enabled, urls: &[&str]| {
-            let feature = Feature { name: "SetMemberLocalAddr", beta: false, enabled };
             local_address(&Config {
-                features: vec![feature],
+                gates: [(Gate::SetMemberLocalAddr, enabled)].into(),
                 advertise_peer_urls: urls.iter().map(|url| (*url).to_owned()).collect(),
                 ..Config::default()
             })

@@ -19,7 +19,6 @@ use crate::lifecycle::{Cause, Failure, StopReason};
 use crate::peers::links::received_snapshots::ReceivedSnapshots;
 use crate::repair::evidence::damage::DataFault;
 use crate::repair::evidence::files::RepairFiles;
-use crate::repair::protocol::ticket::JoinSecret;
 use crate::repair::standby::{self, Start, StartContext};
 use crate::state::clock;
 use crate::state::config::Config;
@@ -110,7 +109,6 @@ pub struct Supervisor<'h, H: Host> {
     host: &'h H,
     config: Config,
     files: RepairFiles<H::Disk>,
-    secret: Option<JoinSecret>,
     has_panicked: bool,
     has_checked_index: bool,
     space_backoff: SpaceBackoff,
@@ -119,16 +117,10 @@ pub struct Supervisor<'h, H: Host> {
 impl<'h, H: Host> Supervisor<'h, H> {
     /// Creates a supervisor. `has_panicked` is true if the process re-executed itself after a damaged store caused a
     /// panic.
-    pub fn new(
-        host: &'h H,
-        disk: H::Disk,
-        config: Config,
-        secret: Option<JoinSecret>,
-        has_panicked: bool,
-    ) -> Self {
+    pub fn new(host: &'h H, disk: H::Disk, config: Config, has_panicked: bool) -> Self {
         let files = RepairFiles::new(disk, &config);
         let space_backoff = SpaceBackoff { ended: clock::now(), length: Duration::ZERO };
-        Self { host, config, files, secret, has_panicked, has_checked_index: false, space_backoff }
+        Self { host, config, files, has_panicked, has_checked_index: false, space_backoff }
     }
 
     pub async fn run(mut self) -> Exit<H::Member> {
@@ -236,7 +228,8 @@ impl<'h, H: Host> Supervisor<'h, H> {
             }
         };
         let disk = self.files.disk.clone();
-        let mut start = Start::new(config, self.secret.as_ref(), disk, fault, self.has_panicked)?;
+        let mut start =
+            Start::new(config, config.join_secret.as_ref(), disk, fault, self.has_panicked)?;
         let mut releases = 0..MARGIN_RELEASES_MAX;
         loop {
             match attempt(host, &mut start, config).await {

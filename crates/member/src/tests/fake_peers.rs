@@ -17,7 +17,7 @@ use crate::repair::evidence::damage::{Damage, DamageKind};
 use crate::repair::evidence::history::LogHistory;
 use crate::repair::evidence::removed_members::{Removal, Replaced};
 use crate::repair::protocol::{ClusterView, JOIN, STATUS, Standby, Status};
-use crate::state::config::{Config, Feature};
+use crate::state::config::Config;
 use crate::state::gate::Gate;
 
 pub(super) const CLUSTER: u64 = 9;
@@ -125,10 +125,7 @@ pub(super) fn config(toggled_gates: &[Gate]) -> Config {
     Config {
         name: member(1).name,
         advertise_peer_urls: urls(1),
-        features: toggled_gates
-            .iter()
-            .map(|gate| Feature::of(*gate, !gate.is_on_by_default()))
-            .collect(),
+        gates: toggled_gates.iter().map(|gate| (*gate, !gate.is_on_by_default())).collect(),
         log_beside: false,
         strict_reconfig_check: false,
         ..crate::testing::config()

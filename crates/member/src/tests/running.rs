@@ -45,6 +45,7 @@ pub(super) fn with_member(toggled_gates: &[Gate], test: impl AsyncFnOnce(&Runnin
 /// Like `with_member`, but with custom settings.
 pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Send) {
     super::captured_log::collect();
+    let config = Config { join_secret: Some(JoinSecret::new(SECRET)), ..config };
     let run = async move || {
         let disk = SimDisk::new();
         let others = FakePeers::default();
@@ -59,7 +60,6 @@ pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Sen
         let audit = tempfile::NamedTempFile::new().unwrap();
         let environment = Environment {
             audit: Some(Audit::start("m1", Vec::new(), Box::new(audit.reopen().unwrap())).unwrap()),
-            join_secret: Some(JoinSecret::new(SECRET)),
             simulated_start: Some(Duration::from_secs(1)),
             ..Environment::new(PeerClient::new(others.clone()), 1)
         };

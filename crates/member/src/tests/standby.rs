@@ -334,7 +334,7 @@ async fn misplaced_data_is_not_treated_as_lost() {
     assert_has(&member.outcome().await, "start it with --wal-dir /data/member/wal");
     member.config.wal_dir = None;
     member.config.data_dir = Path::new("/").into();
-    member.config.features.clear();
+    member.config.gates = Default::default();
     assert_has(&member.outcome().await, "--data-dir=/data");
     member.config.initial_cluster_state = ClusterState::Existing;
     assert_eq!(member.outcome().await, "starts");

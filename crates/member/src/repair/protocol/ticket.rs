@@ -6,9 +6,8 @@
 //! The digest is public, but the ticket cannot be derived from it. The digest covers the URLs that the ticket was sent
 //! to, so the receiver cannot replay the ticket to another member.
 
-use std::fmt;
-
 use aws_lc_rs::hmac::{self, HMAC_SHA256, Key};
+pub use etched_settings::JoinSecret;
 use serde::{Deserialize, Serialize};
 
 /// A random value for one request.
@@ -25,31 +24,6 @@ impl Ticket {
         hmac::sign(&Key::new(HMAC_SHA256, &self.0), helper_urls.join(",").as_bytes())
             .as_ref()
             .to_vec()
-    }
-}
-
-/// The secret that a process needs to join automatically. `Debug` does not print it.
-#[derive(Clone)]
-pub struct JoinSecret(Box<[u8]>);
-
-impl JoinSecret {
-    pub fn new(secret: &[u8]) -> Self {
-        Self(secret.into())
-    }
-
-    /// Returns the proof for a process at these peer URLs. The proof is invalid for any other URLs.
-    pub(crate) fn prove(&self, urls: &[String]) -> Vec<u8> {
-        hmac::sign(&Key::new(HMAC_SHA256, &self.0), urls.join(",").as_bytes()).as_ref().to_vec()
-    }
-
-    pub(crate) fn accepts(&self, urls: &[String], proof: &[u8]) -> bool {
-        hmac::verify(&Key::new(HMAC_SHA256, &self.0), urls.join(",").as_bytes(), proof).is_ok()
-    }
-}
-
-impl fmt::Debug for JoinSecret {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("JoinSecret(***)")
     }
 }
 

@@ -51,7 +51,6 @@ use crate::raft::log::Log;
 use crate::repair::evidence::files::{PeersFile, RepairFiles};
 use crate::repair::evidence::history::{EMPTY_ORIGIN, FIRST_TERM};
 use crate::repair::evidence::repair_state::RepairState;
-use crate::repair::protocol::ticket::JoinSecret;
 use crate::spans::Tracer;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::start::bootstrap::open_storage::OpenedStorage;
@@ -91,7 +90,6 @@ pub struct Environment {
     pub budgets: Budgets,
     pub audit: Option<Audit>,
     pub tracer: Option<Tracer>,
-    pub join_secret: Option<JoinSecret>,
     /// The watches of the previous run, if that run has received a snapshot.
     pub watches: Option<KeptWatches>,
 }
@@ -109,7 +107,6 @@ impl Environment {
             budgets: Budgets::default(),
             audit: None,
             tracer: None,
-            join_secret: None,
             watches: None,
         }
     }
@@ -137,7 +134,6 @@ pub fn boot<D: Disk>(
         seed,
         audit,
         tracer,
-        join_secret,
         watches,
     } = environment;
     let paths = config.paths();
@@ -255,7 +251,11 @@ pub fn boot<D: Disk>(
                 )),
                 peers: Arc::new(PeerHandles::new(peer_client, network, PEER_HASHES_MAX, budgets)),
                 lifecycle: Arc::new(Lifecycle::begin(simulated_start)),
-                repair: Arc::new(RepairState::new(saved, files.past_repairs(), join_secret)),
+                repair: Arc::new(RepairState::new(
+                    saved,
+                    files.past_repairs(),
+                    config.join_secret.clone(),
+                )),
                 metrics: Arc::new(Metrics::new(member_id)),
                 audit,
                 tracer,
@@ -267,9 +267,10 @@ pub fn boot<D: Disk>(
     let member = raft_log.state();
     member.raft.update_is_learner(&member.cluster.read());
     member.metrics.forced_start.set_former_voters(&former_voters);
-    for feature in &member.config.features {
-        member.metrics.set_feature_gate(feature.name, feature.beta, feature.enabled);
-    }
+    member
+        .config
+        .gates
+        .report(|name, is_beta, enabled| member.metrics.set_feature_gate(name, is_beta, enabled));
     if let Some(version) = version {
         member.metrics.set_cluster_version(None, &version.short());
     }
