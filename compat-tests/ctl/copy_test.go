@@ -35,7 +35,12 @@ type copying struct {
 
 func copyFrom(t *testing.T, endpoint, out string, more ...string) *copying {
 	t.Helper()
-	args := append([]string{"migrate", "--from", endpoint, "--data-dir", out, "--initial-advertise-peer-urls", harness.AdvertisedPeer}, more...)
+	return startCopy(t, endpoint, append([]string{"--data-dir", out, "--initial-advertise-peer-urls", harness.AdvertisedPeer}, more...)...)
+}
+
+func startCopy(t *testing.T, endpoint string, flags ...string) *copying {
+	t.Helper()
+	args := append([]string{"migrate", "--from", endpoint}, flags...)
 	c := &copying{t: t, command: exec.Command(harness.Binary("etchedutl"), args...), done: make(chan struct{})}
 	c.command.Stdout, c.command.Stderr = &c.stdout, &c.stderr
 	c.command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
@@ -170,6 +175,51 @@ func TestALiveEtcdIsCopiedWithItsHistoryWhileItIsWrittenTo(t *testing.T) {
 	stop()
 	following.signal(syscall.SIGINT)
 	following.ends()
+	sameInCopy(t, from.Server, out)
+}
+
+func TestALiveEtcdIsCopiedIntoASnapshotFile(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	from, out := toCopy(t)
+	dir := t.TempDir()
+	file := filepath.Join(dir, "copy.db")
+	requireFiles := func(expected ...string) {
+		found, err := filepath.Glob(filepath.Join(dir, "*"))
+		require.NoError(t, err)
+		require.Equal(t, expected, found)
+	}
+	follow := func() *copying {
+		following := startCopy(t, from.Server.URL(), "--snapshot-file", file, "--follow")
+		following.says("caught up with the source", 1)
+		return following
+	}
+	terminated := follow()
+	terminated.signal(syscall.SIGTERM)
+	terminated.wait()
+	requireFiles()
+
+	stop := writers(from)
+	following := follow()
+	stop()
+	from.Must("compact", fmt.Sprint(from.Put("compacted", "1").Header.Revision-1))
+	from.Put("last", "1")
+	following.signal(syscall.SIGINT)
+	following.ends()
+	requireFiles(file)
+	info, err := os.Stat(file)
+	require.NoError(t, err)
+	require.Equal(t, os.FileMode(0o600), info.Mode().Perm())
+
+	again := []string{"migrate", "--from", from.Server.URL(), "--snapshot-file", file}
+	toolFailsWith(t, "exists", again...)
+	toolFailsWith(t, "--data-dir applies only to a data directory", append(again, "--data-dir", out)...)
+	toolFailsWith(t, "--snapshot-file needs --from", "migrate", "--to", "etcd", "--snapshot-file", file)
+
+	// These are the two commands of `manage.sh restore FILE 0`.
+	etchedutlOutput(t, "snapshot", "status", file)
+	etchedutlOutput(t, "snapshot", "restore", file, "--data-dir", out,
+		"--initial-cluster", "default="+harness.AdvertisedPeer, "--initial-advertise-peer-urls", harness.AdvertisedPeer)
 	sameInCopy(t, from.Server, out)
 }
 

@@ -141,6 +141,7 @@ func TestSignalsLeaveNoCopyOfTheData(t *testing.T) {
 		{"snapshot to etcd", "snapshot restore --data-dir out --to etcd " + snapshot, ""},
 		{"recover", "recover --apply --data-dir out " + etcdData, ""},
 		{"copy", "migrate --data-dir out --from " + src.Server.URL(), ""},
+		{"copy to a snapshot", "migrate --snapshot-file out.db --from " + src.Server.URL(), ""},
 		{"export", "migrate --to etcd --out-dir out --data-dir " + etchedData, ""},
 		{"rehearsal", "migrate --rehearse " + snapshot + " --data-dir " + etcdData, ""},
 		{"in place", "migrate --to etcd --in-place --data-dir .", inPlace},

@@ -198,6 +198,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn next_revision_increments_sub_revision_and_rejects_gaps() {
+        let next = Revision { main: 7, sub: 3 };
+        assert_eq!(next_position(next, 7), Some(next));
+        assert_eq!(next_position(next, 8), Some(Revision::start_of(8)));
+        assert_eq!(next_position(next, 6), None);
+        assert_eq!(next_position(next, 9), None);
+        assert_eq!(next_position(Revision::start_of(7), 8), None);
+    }
+
+    #[test]
     fn prefix_range_contains_exactly_the_prefixed_keys() {
         let keys = KeyRange::with_prefix(b"/a\xff");
         for (key, is_in_range) in [

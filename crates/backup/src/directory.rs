@@ -1,4 +1,4 @@
-//! Creates a data directory for etched or for etcd from restored data.
+//! Creates a data directory for etched or for etcd from restored data, or a snapshot file from such a directory.
 //!
 //! ```text
 //! etched: contents ──`etched_datadir` restore──> <data-dir>/member
@@ -10,7 +10,7 @@
 //! starting. A signal empties `member.restore`, and the next restore removes it.
 
 use std::fs::File;
-use std::io::{BufWriter, Error as IoError, Write as _};
+use std::io::{BufWriter, Error as IoError, ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
@@ -22,6 +22,7 @@ use etched_datadir::paths::Paths;
 use etched_datadir::restore::{Restore, RestoreDisk, empty_on_signal, io, lock_directory};
 use etched_datadir::{snap_file, snapshot};
 use etched_storage::{Options, Storage};
+use etched_system::ScratchDir;
 use etched_wal::disk::{Disk as _, RealDisk};
 
 /// Called with the number of bytes read so far, and the total.
@@ -55,7 +56,7 @@ pub(crate) fn make_directory(
     result
 }
 
-fn disk() -> RestoreDisk<'static, RealDisk> {
+pub(crate) fn disk() -> RestoreDisk<'static, RealDisk> {
     let log = etched_wal::Options::default();
     RestoreDisk { disk: RealDisk, open_store: &Storage::open, log }
 }
@@ -129,24 +130,47 @@ pub(crate) fn scratch_plan(directory: &Path) -> Restore {
     }
 }
 
-/// Writes the database of a data directory as an etcd snapshot to the new file `path` in `directory`. The file is
-/// readable only by its owner.
-pub(crate) fn write_snapshot(
-    data_dir: &Path,
-    directory: &Path,
-    path: &Path,
-) -> Result<(), RestoreError> {
-    let opened = Storage::open_read_only(&Paths::below(data_dir, None).store, Options::default());
-    let (storage, _) = opened.map_err(ImportError::from)?;
-    let write = || {
-        let mut out = BufWriter::new(tempfile::NamedTempFile::new_in(data_dir)?);
-        snapshot::write(&storage.view(), |part| out.write_all(&part.bytes)).map_err(to_io_error)?;
-        let file = out.into_inner()?;
-        file.as_file().sync_all()?;
-        file.persist_noclobber(path)?;
-        RealDisk.sync_dir(directory)
-    };
-    write().map_err(io("write", path))
+/// A new file in the format of `etcdctl snapshot save`. Its data is first put into a temporary data directory beside
+/// it, which is removed when this value is dropped, and after a signal.
+pub(crate) struct SnapshotFile<'p> {
+    path: &'p Path,
+    parent: &'p Path,
+    /// Describes the temporary data directory, which the caller creates.
+    pub(crate) plan: Restore,
+    _scratch: ScratchDir,
+}
+
+impl<'p> SnapshotFile<'p> {
+    /// # Errors
+    /// The file exists, or its directory is not writable.
+    pub(crate) fn prepare(path: &'p Path) -> Result<Self, RestoreError> {
+        let parent = path.parent().filter(|parent| *parent != Path::new(""));
+        let parent = parent.unwrap_or(Path::new("."));
+        // This comes first, because a killed run may have left both the file and its temporary directory.
+        let scratch = ScratchDir::new_in(parent).map_err(io("create", path))?;
+        if path.symlink_metadata().is_ok() {
+            return Err(io("create", path)(ErrorKind::AlreadyExists.into()));
+        }
+        Ok(Self { path, parent, plan: scratch_plan(scratch.path()), _scratch: scratch })
+    }
+
+    /// Creates the file atomically from the data directory. The file is readable only by its owner.
+    pub(crate) fn write(&self) -> Result<(), RestoreError> {
+        let data_dir = &self.plan.data_dir;
+        let store = Paths::below(data_dir, None).store;
+        let opened = Storage::open_read_only(&store, Options::default());
+        let (storage, _) = opened.map_err(ImportError::from)?;
+        let write = || {
+            let mut out = BufWriter::new(tempfile::NamedTempFile::new_in(data_dir)?);
+            snapshot::write(&storage.view(), |part| out.write_all(&part.bytes))
+                .map_err(to_io_error)?;
+            let file = out.into_inner()?;
+            file.as_file().sync_all()?;
+            file.persist_noclobber(self.path)?;
+            RealDisk.sync_dir(self.parent)
+        };
+        write().map_err(io("write", self.path))
+    }
 }
 
 fn to_io_error(error: snapshot::Error) -> IoError {

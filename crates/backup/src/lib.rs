@@ -27,8 +27,8 @@
 //! - All readers go through a [`View`], so they can read whatever a restore can.
 //! - Writing needs memory for one piece, one part, and 24 bytes per key.
 //!
-//! `run` watches a live cluster and writes its backup. The rest of the crate needs no cluster: callers pass in
-//! snapshots, events and the current time.
+//! `follow` reads a live cluster. With it, `run` writes the cluster's backup, and `copy` makes a single copy for a new
+//! cluster. The rest of the crate needs no cluster: callers pass in snapshots, events and the current time.
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 
@@ -38,11 +38,13 @@ mod changes;
 mod check;
 mod clock;
 mod cloud;
+mod copy;
 mod difference;
 mod directory;
 mod encryption;
 mod error;
 mod fingerprint;
+mod follow;
 mod format;
 mod gaps;
 mod leftovers;
@@ -69,11 +71,13 @@ mod writer;
 pub use backup::{Backup, PointInTime};
 pub use changes::{Change, ChangeReader, KeyRange, PieceChanges};
 pub use check::{CheckDepth, Health, health};
+pub use copy::{Copied, CopyError, Destination, copy};
 pub use difference::{Difference, differences};
 pub use directory::TargetServer;
 pub use encryption::Encryption;
 pub use error::{AbandonedTimeline, Error};
 pub use etched_proto::mvccpb::KeyValue;
+pub use follow::{ClusterError, cluster_id};
 pub use format::{Auth, State};
 pub use gaps::{Gap, GapKind, gaps, uncertain_auth_ranges};
 pub use names::{Base, Millis, Piece, StateName, TimelineName};
@@ -83,7 +87,6 @@ pub use restore::{
     HistoryRetention, RestoreError, Restored, UNKNOWN_TTL, restore, restore_snapshot,
 };
 pub use restore_keys::{KeysError, KeysPlan, KeysRestored, restore_keys};
-pub use run::cluster::{ClusterError, cluster_id};
 pub use run::{RunError, Settings, block_on, run};
 pub use snapshot::BaseWriter;
 pub use timeline::{Span, Timeline};

@@ -25,12 +25,11 @@ use etched_datadir::progress::Progress;
 use etched_datadir::restore::{Restore, io};
 use etched_mvcc::Revision;
 use etched_proto::leasepb::Lease;
-use etched_system::ScratchDir;
 use prost::Message as _;
 
 use crate::backup::Backup;
 use crate::changes::{self, KeyRange};
-use crate::directory::{TargetServer, make_directory, scratch_plan, write_snapshot};
+use crate::directory::{SnapshotFile, TargetServer, make_directory};
 use crate::error::Error;
 use crate::format::{Auth, BaseContent};
 use crate::names::{Base, Millis};
@@ -127,17 +126,11 @@ pub async fn restore_snapshot(
     file: &Path,
     progress: &Arc<Progress>,
 ) -> Result<Restored, RestoreError> {
-    let directory =
-        file.parent().filter(|directory| *directory != Path::new("")).unwrap_or(Path::new("."));
-    // This comes first, because a killed run may have left both the file and its temporary directory.
-    let scratch = ScratchDir::new_in(directory).map_err(io("create", file))?;
-    if file.symlink_metadata().is_ok() {
-        return Err(io("create", file)(std::io::ErrorKind::AlreadyExists.into()).into());
-    }
-    let plan = scratch_plan(scratch.path());
+    let file = SnapshotFile::prepare(file)?;
+    let server = TargetServer::Etched;
     let restored =
-        restore(backup, timeline, revision, history, &plan, TargetServer::Etched, progress).await?;
-    write_snapshot(&plan.data_dir, directory, file)?;
+        restore(backup, timeline, revision, history, &file.plan, server, progress).await?;
+    file.write()?;
     Ok(restored)
 }
 

@@ -21,8 +21,8 @@ use etched_client::ClientConfig;
 
 use crate::difference::{Difference, differences};
 use crate::error::Error;
+use crate::follow::{Cluster, ClusterError, Session, TxnOutcome};
 use crate::restore::UNKNOWN_TTL;
-use crate::run::cluster::{Cluster, ClusterError, Session, TxnOutcome};
 use crate::view::View;
 
 /// Maximum number of changes per transaction, which is etcd's default for `--max-txn-ops`.

@@ -16,11 +16,11 @@ use etched_system::ScratchDir;
 use crate::backup::Backup;
 use crate::directory::{TargetServer, scratch_plan};
 use crate::error::Error;
+use crate::follow::{Cluster, ClusterError};
 use crate::gaps::{Gap, gaps};
 use crate::names::{Base, Millis, TimelineName};
 use crate::notes::Note;
 use crate::restore::{HistoryRetention, RestoreError, Restored, restore};
-use crate::run::cluster::{Cluster, ClusterError};
 use crate::snapshot::base_name;
 use crate::timeline::Timeline;
 

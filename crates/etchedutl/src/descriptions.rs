@@ -138,6 +138,7 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
             "migrate --check --data-dir /var/lib/etcd",
             "migrate --rehearse first.db --data-dir copy --settings /etc/default/etcd",
             "migrate --from http://127.0.0.1:2379 --data-dir copy.etcd",
+            "migrate --from http://127.0.0.1:2379 --snapshot-file copy.db --follow",
             "migrate --to etcd --data-dir default.etcd --out-dir back.etcd",
             "migrate --to etcd-3.5 --data-dir default.etcd --in-place",
         ],

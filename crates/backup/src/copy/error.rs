@@ -1,44 +1,13 @@
-//! The plan of a copy, its result and its errors.
+//! The reasons why a copy fails, and why one of its attempts ends.
 
 use etched_datadir::error::RestoreError;
 use etched_datadir::import::ImportError;
-use etched_datadir::restore::Restore;
-use etched_tls::TlsInfo;
+use tonic::Status;
+
+use crate::follow::ClusterError;
 
 /// A copy gives up after this many restarts in a row without catching up with the source.
 pub(super) const RESTARTS_MAX: u32 = 3;
-
-/// The source and the target of a copy.
-#[derive(Debug, Clone)]
-pub struct CopyPlan {
-    /// Endpoints of the source cluster. One endpoint is enough.
-    pub endpoints: Vec<String>,
-    /// The client certificate, key and CA for connecting to the source.
-    pub tls: TlsInfo,
-    /// Accept any certificate of the source.
-    pub skip_verify: bool,
-    /// Name and password of a user of the source.
-    pub user: Option<(String, String)>,
-    /// After catching up with the source, continue to copy new writes until an interrupt.
-    pub follow: bool,
-    /// The target directory and its cluster configuration. `snapshot`, `skip_hash_check` and `bump_revision` are
-    /// ignored.
-    pub target: Restore,
-}
-
-/// The result of a copy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Copied {
-    /// Revision of the last change.
-    pub revision: i64,
-    /// The hash of the keys, which is the same in the source and in the copy.
-    pub hash: etched_mvcc::KvHash,
-    /// The source's revision after the copy completed, or `None` if the source did not respond.
-    pub source_revision: Option<i64>,
-    /// Whether the source's unversioned state had changed by then: users, roles, whether authentication is enabled,
-    /// alarms, or new leases.
-    pub users_changed: bool,
-}
 
 /// The reason why a copy has failed.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +17,7 @@ pub enum CopyError {
     Restore(#[from] RestoreError),
     /// The TLS files are invalid.
     #[error(transparent)]
-    Tls(#[from] etched_tls::Error),
+    TlsFiles(ClusterError),
     /// No endpoint has ever responded.
     #[error("cannot reach the source: {0}")]
     Unreachable(String),
@@ -57,7 +26,7 @@ pub enum CopyError {
     Refused(String),
     /// The source does not permit this user to take a snapshot.
     #[error(
-        "the source refuses: {0}; copying requires a snapshot, and only users with the role root may take one"
+        "the source refuses: {0}; copying requires a snapshot, and only users with the role root may take one: specify one in --user"
     )]
     NotRoot(String),
     /// The source sent an invalid snapshot, or the snapshot cannot be stored.
@@ -101,14 +70,28 @@ impl From<ImportError> for CopyError {
 
 /// The reason why an attempt has ended.
 pub(super) enum AttemptError {
-    /// The connection or the member was lost. The next attempt continues the copy.
-    Unavailable(String),
-    /// The source needs a new login.
-    Unauthenticated(String),
+    Cluster(ClusterError),
     /// The copy cannot be continued. The next attempt begins with a new snapshot.
     Restart(String),
     /// A permanent error that a retry would not fix.
     Failed(CopyError),
+}
+
+impl From<ClusterError> for AttemptError {
+    fn from(error: ClusterError) -> Self {
+        match error {
+            ClusterError::Compacted(revision) => Self::Restart(format!(
+                "the source was compacted at revision {revision} before the copy had reached it"
+            )),
+            error => Self::Cluster(error),
+        }
+    }
+}
+
+impl From<Status> for AttemptError {
+    fn from(status: Status) -> Self {
+        ClusterError::from(status).into()
+    }
 }
 
 impl From<CopyError> for AttemptError {

@@ -15,7 +15,7 @@ use etched_datadir::error::RestoreError;
 use etched_datadir::import::{self, ImportError, Members, REVISION_MAX};
 use etched_datadir::load::{LoadedStore, OFFLINE_LEASE_OPTIONS, compact_state};
 use etched_datadir::paths::Paths;
-use etched_datadir::restore::{self, Restore, RestoreDisk};
+use etched_datadir::restore::{self, Restore};
 use etched_mvcc::{Attachment, IndexLoader, KvHash, Record, Revision};
 use etched_proto::leasepb::Lease;
 use etched_proto::mvccpb::event::EventType;
@@ -26,8 +26,10 @@ use etched_system::Unfinished;
 use etched_wal::disk::{Disk as _, RealDisk};
 use prost::Message as _;
 
-use super::plan::{AttemptError, CopyError};
-use super::source::AuthState;
+use super::error::{AttemptError, CopyError};
+use crate::changes::next_position;
+use crate::directory::disk;
+use crate::format::Auth;
 
 /// The `meta` row that holds the source's cluster ID. It is removed when the copy is complete.
 const COPY_OF: &[u8] = b"copyOf";
@@ -41,24 +43,6 @@ const DOWNGRADE: &[u8] = b"downgrade";
 /// Interval between checkpoints, which bounds the changes that a killed copy loses.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Reads the auth state from a snapshot.
-pub(super) fn auth_of_snapshot(file: &File) -> Result<AuthState, CopyError> {
-    let database = Database::open(file).map_err(ImportError::from)?;
-    auth_state(|name| {
-        let Some(rows) = database.root().bucket(Table::Auth.name().as_bytes())? else {
-            return Ok(None);
-        };
-        Ok(rows.get(name)?.map(Bytes::from))
-    })
-}
-
-fn auth_state(
-    row: impl Fn(&[u8]) -> Result<Option<Bytes>, ImportError>,
-) -> Result<AuthState, CopyError> {
-    let revision = row(AUTH_REVISION)?.and_then(number).unwrap_or_default();
-    Ok(AuthState { enabled: row(AUTH_ENABLED)?.is_some_and(|value| value == [1][..]), revision })
-}
-
 /// A data directory under construction.
 pub(super) struct Target {
     plan: Restore,
@@ -66,7 +50,8 @@ pub(super) struct Target {
     /// Holds the lock on the directory.
     _lock: File,
     storage: Option<Arc<Storage>>,
-    last: Revision,
+    /// The last copied revision, which is complete.
+    revision: i64,
     /// Granted TTLs in seconds, by lease ID. Leases whose TTL is not known yet are absent.
     leases: BTreeMap<i64, i64>,
     /// The leases in the source's most recent lease list.
@@ -94,7 +79,7 @@ impl Target {
             unfinished,
             _lock,
             storage: None,
-            last: Revision::default(),
+            revision: 0,
             leases: BTreeMap::new(),
             listed: BTreeSet::new(),
             seen_leases: BTreeSet::new(),
@@ -122,7 +107,7 @@ impl Target {
         let floor = compact.scheduled.max(compact.finished).unwrap_or_default();
         // An empty database is at revision 1. If the last change was compacted away, the current revision is the
         // compact revision.
-        self.last = last.max(Revision::start_of(floor.max(1)));
+        self.revision = last.main.max(floor).max(1);
         self.leases.clear();
         for (_, row) in storage.rows(Table::Lease).map_err(ImportError::from)? {
             let lease =
@@ -135,7 +120,7 @@ impl Target {
 
     /// Revision of the last copied change; None before a complete snapshot was imported.
     pub(super) fn revision(&self) -> Option<i64> {
-        self.storage.as_ref().map(|_| self.last.main)
+        self.storage.as_ref().map(|_| self.revision)
     }
 
     /// Returns the ID of the cluster that this database was copied from.
@@ -144,8 +129,10 @@ impl Target {
     }
 
     /// The state of users and roles in the copy.
-    pub(super) fn auth(&self) -> Result<AuthState, CopyError> {
-        auth_state(|name| self.row(Table::Auth, name))
+    pub(super) fn auth(&self) -> Result<Auth, CopyError> {
+        let revision = self.row(Table::Auth, AUTH_REVISION)?.and_then(number).unwrap_or_default();
+        let enabled = self.row(Table::Auth, AUTH_ENABLED)?.is_some_and(|value| value == [1][..]);
+        Ok(Auth { enabled, revision })
     }
 
     /// Whether the source has a version that can serve the v2 API.
@@ -174,7 +161,7 @@ impl Target {
     /// the second result is dropped.
     pub(super) fn begin(&mut self) -> Result<(File, Unfinished), CopyError> {
         self.storage = None;
-        self.disk().begin(&self.plan, &self.unfinished)?;
+        disk().begin(&self.plan, &self.unfinished)?;
         Ok((self.temp_file()?, restore::empty_on_signal(&self.unfinished.member)?))
     }
 
@@ -182,11 +169,6 @@ impl Target {
     pub(super) fn temp_file(&self) -> Result<File, CopyError> {
         let directory = &self.unfinished.member;
         Ok(tempfile::tempfile_in(directory).map_err(restore::io("create", directory))?)
-    }
-
-    fn disk(&self) -> RestoreDisk<'static, RealDisk> {
-        let log = etched_wal::Options::default();
-        RestoreDisk { disk: RealDisk, open_store: &Storage::open, log }
     }
 
     /// Imports a snapshot from its file.
@@ -216,18 +198,26 @@ impl Target {
     /// is empty.
     pub(super) fn append(&mut self, events: Vec<Event>) -> Result<(), AttemptError> {
         let mut commit = Commit::default();
+        let mut next = Revision::start_of(self.revision + 1);
         for event in events {
             let deleted = event.r#type() == EventType::Delete;
             let kv = event.kv.unwrap_or_default();
-            self.last = next_revision(self.last, kv.mod_revision)?;
+            let position = next_position(next, kv.mod_revision).ok_or_else(|| {
+                AttemptError::Restart(format!(
+                    "the source sent revision {} directly after revision {}",
+                    kv.mod_revision, self.revision
+                ))
+            })?;
+            next = Revision { sub: position.sub + 1, ..position };
+            self.revision = position.main;
             if kv.lease != 0 {
                 self.seen_leases.insert(kv.lease);
             }
             // For a deletion, the database records only the key.
             let kv = if deleted { KeyValue { key: kv.key, ..KeyValue::default() } } else { kv };
             let record = Record { tombstone: deleted, bytes: kv.encode_to_vec().into() };
-            record.check(self.last).map_err(|error| AttemptError::Restart(error.to_string()))?;
-            commit.records.push((self.last, record));
+            record.check(position).map_err(|error| AttemptError::Restart(error.to_string()))?;
+            commit.records.push((position, record));
         }
         self.unsaved |= !commit.records.is_empty();
         if !self.unsaved {
@@ -324,7 +314,7 @@ impl Target {
             drop(storage);
             Ok(committed.map_err(ImportError::from)?)
         };
-        Ok(self.disk().publish(&self.plan, &self.unfinished, &members, 0, last)?)
+        Ok(disk().publish(&self.plan, &self.unfinished, &members, 0, last)?)
     }
 
     /// Returns a commit that adds the leases which ended at the source after the last copied change. The copy still
@@ -384,33 +374,6 @@ fn number(value: Bytes) -> Option<u64> {
     value.as_ref().try_into().ok().map(u64::from_be_bytes)
 }
 
-/// The revision of a change that follows `last` and has the main revision `main`.
-fn next_revision(last: Revision, main: i64) -> Result<Revision, AttemptError> {
-    match main - last.main {
-        0 => Ok(Revision { main, sub: last.sub + 1 }),
-        1 => Ok(Revision::start_of(main)),
-        _ => Err(AttemptError::Restart(format!(
-            "the source sent revision {main} directly after revision {}",
-            last.main
-        ))),
-    }
-}
-
 fn startup_error(error: impl Into<etched_datadir::error::StartError>) -> CopyError {
     RestoreError::Unstartable(Box::new(error.into())).into()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn next_revision_increments_sub_revision_and_rejects_gaps() {
-        let last = Revision { main: 7, sub: 2 };
-        assert_eq!(next_revision(last, 7).ok(), Some(Revision { main: 7, sub: 3 }));
-        assert_eq!(next_revision(last, 8).ok(), Some(Revision { main: 8, sub: 0 }));
-        for main in [6, 9] {
-            assert!(matches!(next_revision(last, main), Err(AttemptError::Restart(_))), "{main}");
-        }
-    }
 }

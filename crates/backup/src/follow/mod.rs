@@ -1,14 +1,25 @@
-//! Connections to the cluster being backed up, and the requests that a backup sends.
+//! Follows a running cluster: connections, snapshots, the watch on all keys, and the state that a watch does not report.
+//! A continuous backup and a one-time copy both read their cluster through this module.
 //!
-//! A backup costs the cluster little more than one watcher. Some read-only requests, such as those for users and
+//! ```text
+//! Cluster ──connect──> Session ──snapshot, TTLs, other requests──> caller
+//!    └─────watch─────> Watch ────batches of changes, in order────> caller
+//! ```
+//! After an error, the caller stores what it has, waits for a [`Backoff`], and watches again from its next revision.
+//!
+//! Following costs the cluster little more than one watcher. Some read-only requests, such as those for users and
 //! alarms, go through etcd's raft log. They are sent only if something may have changed.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use etched_client::{Channel, Client, ClientConfig, ClusterStatus, WatchError};
 use etched_mvcc::KvHash;
 use etched_proto::authpb::{Role, User};
 use etched_proto::etcdserverpb as pb;
-use etched_proto::mvccpb::{Event, KeyValue};
+use etched_proto::mvccpb::KeyValue;
+use futures_util::{Stream, StreamExt as _, stream};
+use tokio::time::{Instant, sleep};
 use tonic::{Status, Streaming};
 
 use crate::format::{Auth, LastChange, State, checksum};
@@ -16,8 +27,10 @@ use crate::names::{Millis, now};
 
 mod keys;
 mod sample;
+mod watch;
 
 pub(crate) use keys::TxnOutcome;
+pub(crate) use watch::{Watch, WatchBatch};
 
 /// etcd's error message for a read at a compacted revision.
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
@@ -25,6 +38,11 @@ const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted"
 const FUTURE_REVISION: &str = "etcdserver: mvcc: required revision is a future revision";
 /// A placeholder key for requests that only test whether a revision is readable.
 const ANY_KEY: Bytes = Bytes::from_static(&[0]);
+/// Maximum number of lease requests in flight.
+const LEASE_REQUESTS_MAX: usize = 64;
+/// The bounds of the exponential backoff before a reconnect.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// Asks a cluster for its id.
 ///
@@ -92,10 +110,10 @@ impl From<Status> for ClusterError {
 pub(crate) struct Observation {
     pub(crate) cluster_id: u64,
     pub(crate) revision: i64,
-    pub(super) raft_term: u64,
+    pub(crate) raft_term: u64,
     pub(crate) auth: Auth,
     /// When the response arrived.
-    pub(super) time: Millis,
+    pub(crate) time: Millis,
 }
 
 impl From<ClusterStatus> for Observation {
@@ -108,22 +126,42 @@ impl From<ClusterStatus> for Observation {
 
 /// The cluster's revision at a point in time, from a linearizable read.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Position {
-    pub(super) revision: i64,
+pub(crate) struct Position {
+    pub(crate) revision: i64,
     /// The cluster's compact revision.
-    pub(super) floor: i64,
-    pub(super) time: Millis,
+    pub(crate) floor: i64,
+    pub(crate) time: Millis,
 }
 
-/// A client for the cluster being backed up.
+/// The pauses between connections. They grow while connections fail soon.
+pub(crate) struct Backoff {
+    pause: Duration,
+    attempt_started_at: Instant,
+}
+
+impl Backoff {
+    pub(crate) fn new() -> Self {
+        Self { pause: BACKOFF_MIN, attempt_started_at: Instant::now() }
+    }
+
+    /// Waits until the next attempt may start.
+    pub(crate) async fn wait(&mut self) {
+        let ran_long = self.attempt_started_at.elapsed() > BACKOFF_MAX;
+        self.pause = if ran_long { BACKOFF_MIN } else { (self.pause * 2).min(BACKOFF_MAX) };
+        sleep(self.pause).await;
+        self.attempt_started_at = Instant::now();
+    }
+}
+
+/// A client for the cluster that is followed.
 pub(crate) struct Cluster {
-    pub(super) client: Client,
+    pub(crate) client: Client,
 }
 
 /// A connection to one member.
 #[derive(Clone)]
 pub(crate) struct Session {
-    channel: Channel,
+    pub(crate) channel: Channel,
 }
 
 impl Cluster {
@@ -140,7 +178,7 @@ impl Cluster {
     }
 
     /// Makes an authentication error permanent if no user is configured, because a new login cannot help then.
-    pub(super) fn map_auth_error(&self, error: ClusterError) -> ClusterError {
+    pub(crate) fn map_auth_error(&self, error: ClusterError) -> ClusterError {
         match error {
             ClusterError::Unauthenticated(reason) if self.client.user_name().is_none() => {
                 ClusterError::NotRoot(reason)
@@ -149,15 +187,12 @@ impl Cluster {
         }
     }
 
-    /// Opens a second connection to the same endpoint for a watch. An unread stream can fill its connection's
-    /// flow-control window and block other responses. The new connection may reach a different member.
-    pub(super) async fn dial_for_stream(&self, session: &Session) -> Result<Session, ClusterError> {
-        Ok(Session {
-            channel: self
-                .client
-                .dial_with_token(&session.channel, &session.channel.endpoint)
-                .await?,
-        })
+    /// Watches all keys from the revision `first` on. The watch gets its own connection to the session's endpoint,
+    /// because an unread stream can fill a connection's flow-control window and block other responses. That connection
+    /// may reach a different member.
+    pub(crate) async fn watch(&self, session: &Session, first: i64) -> Result<Watch, ClusterError> {
+        let login = &session.channel;
+        Watch::start(&self.client.dial_with_token(login, &login.endpoint).await?, first).await
     }
 
     pub(crate) async fn id(&self) -> Result<u64, ClusterError> {
@@ -168,22 +203,28 @@ impl Cluster {
     /// database.
     pub(crate) async fn hash(&self, revision: i64) -> Result<Option<KvHash>, ClusterError> {
         let (session, _) = self.connect().await?;
-        let request = pb::HashKvRequest { revision };
-        let response = match session.channel.maintenance().hash_kv(request).await {
-            Err(status) if status.message() == COMPACTED => return Ok(None),
-            response => response?.into_inner(),
-        };
-        Ok(Some(KvHash {
-            hash: response.hash,
-            compact_revision: response.compact_revision,
-            revision,
-        }))
+        match session.hash(revision).await {
+            Err(status) if status.message() == COMPACTED => Ok(None),
+            hash => Ok(Some(hash?)),
+        }
     }
 }
 
 impl Session {
-    pub(super) async fn observe(&self) -> Result<Observation, ClusterError> {
+    pub(crate) async fn observe(&self) -> Result<Observation, ClusterError> {
         Ok(self.channel.status().await?.into())
+    }
+
+    /// Returns the connected member's `HashKV` at a revision, where 0 means its current revision.
+    pub(crate) async fn hash(&self, revision: i64) -> Result<KvHash, Status> {
+        let request = pb::HashKvRequest { revision };
+        let response = self.channel.maintenance().hash_kv(request).await?.into_inner();
+        let current = response.header.unwrap_or_default().revision;
+        Ok(KvHash {
+            hash: response.hash,
+            compact_revision: response.compact_revision,
+            revision: if revision == 0 { current } else { revision },
+        })
     }
 
     /// Reads the cluster's revision without appending to its raft log. Returns `None` if revision `at` is compacted.
@@ -202,14 +243,14 @@ impl Session {
     }
 
     /// The revision of the cluster, by a linearizable read.
-    pub(super) async fn revision(&self) -> Result<i64, ClusterError> {
+    pub(crate) async fn revision(&self) -> Result<i64, ClusterError> {
         Ok(self.probe(0, false).await?.unwrap_or_default())
     }
 
     /// Returns the current revision and the compact revision. This takes a single read unless the cluster was compacted
     /// beyond `floor`. In that case the new compact revision is found by binary search, because no response contains
     /// it.
-    pub(super) async fn position(&self, mut floor: i64) -> Result<Position, ClusterError> {
+    pub(crate) async fn position(&self, mut floor: i64) -> Result<Position, ClusterError> {
         if let Some(revision) = self.probe(floor, false).await? {
             return Ok(Position { revision, floor, time: now() });
         }
@@ -228,13 +269,13 @@ impl Session {
 
     /// Returns one member's revision, and the number of entries that it has committed since the cluster was created or
     /// restored.
-    pub(super) async fn revision_and_raft_index(&self) -> Result<(i64, u64), ClusterError> {
+    pub(crate) async fn revision_and_raft_index(&self) -> Result<(i64, u64), ClusterError> {
         let status = self.channel.member_status().await?;
         Ok((status.header.unwrap_or_default().revision, status.raft_index))
     }
 
     /// Whether the cluster's history proves that it never made this change. A compacted history proves nothing.
-    pub(super) async fn contradicts(&self, change: &LastChange) -> Result<bool, ClusterError> {
+    pub(crate) async fn contradicts(&self, change: &LastChange) -> Result<bool, ClusterError> {
         let LastChange { revision, key, checksum: expected } = change;
         let comparison = async {
             let after = self.key_at(key, *revision).await?;
@@ -259,17 +300,21 @@ impl Session {
     }
 
     /// Streams a snapshot of everything that the connected member has applied.
-    pub(super) async fn snapshot(&self) -> Result<Streaming<pb::SnapshotResponse>, ClusterError> {
+    pub(crate) async fn snapshot(&self) -> Result<Streaming<pb::SnapshotResponse>, ClusterError> {
         Ok(self.channel.snapshot().await?)
     }
 
-    /// The granted TTL of a lease in seconds; 0 if it has ended.
-    pub(super) async fn granted_ttl(&self, id: i64) -> Result<i64, ClusterError> {
-        Ok(self.channel.granted_ttl(id).await?)
+    /// Looks up several leases at once. Yields each ID with its granted TTL in seconds, which is 0 if it has ended.
+    pub(crate) fn granted_ttls(
+        &self,
+        ids: Vec<i64>,
+    ) -> impl Stream<Item = (i64, Result<i64, Status>)> {
+        let look_up = move |id| async move { (id, self.channel.granted_ttl(id).await) };
+        stream::iter(ids.into_iter().map(look_up)).buffer_unordered(LEASE_REQUESTS_MAX)
     }
 
     /// Fetches the state that a watch does not report. `last` is the previously known state.
-    pub(super) async fn state(&self, last: &State) -> Result<State, ClusterError> {
+    pub(crate) async fn state(&self, last: &State) -> Result<State, ClusterError> {
         let now = self.observe().await?;
         let status = self.channel.maintenance().status(pb::StatusRequest {}).await?;
         let mut alarms = Vec::new();
@@ -314,68 +359,5 @@ impl Session {
             roles.push(Role { name: role.into(), key_permission });
         }
         Ok(roles)
-    }
-
-    /// Watches all keys from the revision `first` on.
-    pub(super) async fn watch(&self, first: i64) -> Result<Watch, ClusterError> {
-        // A member sends no progress notifications to a watch that starts after its last revision, so start one
-        // revision earlier. If that revision is compacted, the watch fails. That failure is appropriate, because
-        // nothing then proves that the cluster has the same history as the backup, and older etcd releases omit
-        // deletions at the compact revision.
-        let start_revision = first - 1;
-        let responses =
-            etched_client::Watch::start(&self.channel, &Bytes::new(), start_revision).await?;
-        Ok(Watch { responses, first })
-    }
-}
-
-/// A watch on all keys.
-pub(super) struct Watch {
-    responses: etched_client::Watch,
-    /// The first revision to report. Earlier events are dropped.
-    first: i64,
-}
-
-/// A watch response. A response without events means that the watch has sent all changes up to `revision`.
-pub(super) struct WatchBatch {
-    pub(super) events: Vec<Event>,
-    /// The last change before the watch's first reported revision, if this response contained it.
-    pub(super) earlier: Option<LastChange>,
-    /// Whether the last revision has no more events.
-    pub(super) is_complete: bool,
-    pub(super) revision: i64,
-}
-
-impl Watch {
-    /// Requests a progress notification. The member responds once it has sent all changes.
-    pub(super) fn request_progress(&self) {
-        self.responses.request_progress();
-    }
-
-    /// The next response. Cancel safe.
-    pub(super) async fn next(&mut self) -> Result<WatchBatch, ClusterError> {
-        loop {
-            let response = self.responses.next().await?;
-            // The creation response carries no information about changes.
-            if response.created {
-                continue;
-            }
-            let is_report = response.events.is_empty();
-            let mut events = response.events;
-            let is_already_stored =
-                |event: &Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision < self.first);
-            let last_stored = events.drain(..events.partition_point(is_already_stored)).next_back();
-            let earlier = last_stored.filter(|_| !response.fragment || !events.is_empty());
-            let earlier = earlier.as_ref().and_then(LastChange::from_event);
-            if is_report || earlier.is_some() || !events.is_empty() {
-                let revision = response.header.map_or(0, |header| header.revision);
-                return Ok(WatchBatch {
-                    events,
-                    earlier,
-                    is_complete: !response.fragment,
-                    revision,
-                });
-            }
-        }
     }
 }

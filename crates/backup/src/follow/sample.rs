@@ -18,7 +18,7 @@ const PAGE_BYTES: usize = 4 << 20;
 impl Session {
     /// Hashes all keys at a revision that the connected member has applied. Returns `None` if the revision is
     /// compacted.
-    pub(in crate::run) async fn key_hashes(
+    pub(crate) async fn key_hashes(
         &self,
         revision: i64,
     ) -> Result<Option<KeyHashes>, ClusterError> {
@@ -29,7 +29,7 @@ impl Session {
     }
 
     /// Among the lowest keys, returns the most recently written one that has not changed since `revision`.
-    pub(in crate::run) async fn unchanged_key(
+    pub(crate) async fn unchanged_key(
         &self,
         revision: i64,
     ) -> Result<Option<KeyValue>, ClusterError> {

@@ -6,12 +6,12 @@ use etched_mvcc::Revision;
 use tokio::time::Instant;
 
 use super::bases::BaseScheduler;
-use super::cluster::{ClusterError, Observation, Position, Session, WatchBatch};
 use super::leases::LeaseTtlCache;
 use super::small_pieces::SmallPieces;
 use crate::check::WriterPosition;
 use crate::error::Error;
 use crate::fingerprint::KeyHashes;
+use crate::follow::{ClusterError, Observation, Position, Session, WatchBatch};
 use crate::format::State;
 use crate::names::{TimelineName, now};
 use crate::notes::Note;

@@ -9,8 +9,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::RunError;
-use super::cluster::{Cluster, ClusterError, Observation, Session};
 use crate::error::Error;
+use crate::follow::{Cluster, ClusterError, Observation, Session};
 use crate::format::{Auth, BaseContent, Fingerprint, LastChange};
 use crate::names::{Base, Millis, TimelineName};
 use crate::repository::Repository;

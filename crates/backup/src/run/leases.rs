@@ -3,14 +3,12 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use futures_util::{StreamExt as _, stream};
+use futures_util::StreamExt as _;
 use tokio::time::{Instant, timeout};
 
-use super::cluster::Session;
+use crate::follow::Session;
 use crate::writer::Writer;
 
-/// Maximum number of requests in flight.
-const IN_FLIGHT_MAX: usize = 64;
 /// Maximum time by which TTL lookups may delay the storing of changes.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long TTLs are cached. They must expire, because a client may revoke a lease and grant another with the same ID.
@@ -36,9 +34,7 @@ impl LeaseTtlCache {
         requested.extend(writer.unknown_leases());
         let unknown: Vec<i64> =
             requested.iter().copied().filter(|id| !self.ttls.contains_key(id)).collect();
-        let requests =
-            unknown.into_iter().map(|id| async move { (id, session.granted_ttl(id).await) });
-        let mut responses = stream::iter(requests).buffer_unordered(IN_FLIGHT_MAX);
+        let mut responses = session.granted_ttls(unknown);
         let collect_ttls = async {
             while let Some((id, ttl)) = responses.next().await {
                 self.ttls.extend(ttl.ok().map(|ttl| (id, ttl)));

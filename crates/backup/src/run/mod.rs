@@ -18,12 +18,15 @@ use std::time::Duration;
 use etched_client::ClientConfig;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use crate::backup::Backup;
 use crate::clock::ClockStepDetector;
 use crate::encryption::Encryption;
 use crate::error::Error;
+use crate::follow::{
+    Backoff, Cluster, ClusterError, Observation, Position, Session, Watch, WatchBatch,
+};
 use crate::format::State;
 use crate::names::now;
 use crate::prune::Retention;
@@ -31,7 +34,6 @@ use crate::repository::Repository;
 
 mod active_timeline;
 mod bases;
-pub(crate) mod cluster;
 mod leases;
 mod metrics;
 mod open;
@@ -41,16 +43,12 @@ mod tasks;
 
 use active_timeline::ActiveTimeline;
 use bases::store_base;
-use cluster::{Cluster, ClusterError, Observation, Position, Session, Watch, WatchBatch};
 use metrics::Metrics;
 use open::{Continuity, Reporter, TimelineEnd};
 use tasks::{TaskResult, Tasks};
 
 /// The interval for polling the cluster's revision, and the minimum interval between two pieces.
 const TICK: Duration = Duration::from_secs(1);
-/// The bounds of the exponential backoff before a reconnect.
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// A watch is abandoned after this many ticks without a response. The limit is high because etcd takes minutes to
 /// fragment a very large revision, and would start over for the next watch.
 const SILENT_TICKS_MAX: u32 = 1800;
@@ -215,10 +213,9 @@ impl<'t> BackupRunner<'t> {
     }
 
     async fn run(&mut self) -> Result<(), RunError> {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = Backoff::new();
         let mut tls_failures = 0;
         loop {
-            let started_at = Instant::now();
             let result = self.follow().await;
             self.was_logged_out =
                 matches!(result, Err(RunError::Cluster(ClusterError::Unauthenticated(_))));
@@ -247,9 +244,7 @@ impl<'t> BackupRunner<'t> {
             }
             self.store_collected().await;
             self.store_end_note().await;
-            let ran_long = started_at.elapsed() > BACKOFF_MAX;
-            backoff = if ran_long { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
-            sleep(backoff).await;
+            backoff.wait().await;
         }
     }
 
@@ -433,7 +428,7 @@ impl<'t> BackupRunner<'t> {
             self.metrics.errors.add(1);
         }
         let first = active.begin_watch(&session, &initial).await?;
-        let watch = self.cluster.dial_for_stream(&session).await?.watch(first).await?;
+        let watch = self.cluster.watch(&session, first).await?;
         if !std::mem::take(&mut self.cluster_error).is_empty() {
             (self.log)("the cluster is responding again");
         }

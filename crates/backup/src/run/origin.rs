@@ -9,9 +9,9 @@
 //! Neither needs the secret key. If both are inconclusive, the timeline is abandoned, which keeps its data.
 
 use super::RunError;
-use super::cluster::{ClusterError, Observation, Session};
 use crate::backup::Backup;
 use crate::error::Error;
+use crate::follow::{ClusterError, Observation, Session};
 use crate::format::{BaseContent, Fingerprint};
 use crate::names::{Base, TimelineName};
 use crate::notes::Note;

@@ -4,7 +4,7 @@
 //! --check       checks whether etched can convert etcd's data directory; changes nothing
 //! --rehearse    replays the WAL of a copy of etcd's directory, and compares the result with etcd's (`rehearse`)
 //! --to etcd-3.N writes a data directory for that etcd; etched's directory is unchanged, except with `in_place`
-//! --from URLS   copies a running etcd into a data directory for etched (`copy`)
+//! --from URLS   copies a running etcd into a data directory for etched, or into a snapshot file (`copy`)
 //! ```
 //! `--check` runs every startup step that precedes the first write, and also reads every page of the database. Startup
 //! accepts data directories from etcd 3.4 to 3.8.
@@ -22,11 +22,11 @@ use etched_cli::cobra::{ArgumentError, FlagSpec, ParsedArguments};
 use etched_cli::flags;
 use etched_cli::go_values::io_reason;
 use etched_config::review::Directory;
-use etched_datadir::export::{Export, Exported};
+use etched_datadir::export::{Export, Exported, export_for};
 use etched_datadir::offline::{Offline, free_beside, store_file};
 use etched_datadir::progress::Progress;
 use etched_datadir::takeover::{EtcdDirectory, check as check_take_over};
-use etched_migrate::{Release, export_for};
+use etched_datadir::etcd_release::Release;
 
 use crate::data_dir::require_store;
 use crate::output::Format;
@@ -40,7 +40,7 @@ flags! {
     CHECK = "check", bool, "",
         "Check whether etched can convert an etcd data directory, without changing it";
     DATA_DIR = "data-dir", String, "",
-        "Required. The etcd data directory for --check, a copy of it for --rehearse, the etched data directory for --to, or the new directory for --from";
+        "Required, except with --snapshot-file. The etcd data directory for --check, a copy of it for --rehearse, the etched data directory for --to, or the new directory for --from";
     OUT_DIR = "out-dir", String, "",
         "With --to: the new data directory to create. Required unless --in-place is set";
     TO = "to", String, "",
@@ -50,9 +50,9 @@ flags! {
 }
 
 /// The command's flags.
-pub(crate) const FLAGS: [FlagSpec; 26] = concat_flags(&[
+pub(crate) const FLAGS: [FlagSpec; 27] = concat_flags(&[
     &OWN_FLAGS,
-    &[copy::FROM.spec, copy::FOLLOW.spec],
+    &[copy::FROM.spec, copy::FOLLOW.spec, copy::SNAPSHOT.spec],
     &[rehearse::SNAPSHOT.spec, rehearse::WORK_DIR.spec, settings::FILE.spec],
     &[in_place::IN_PLACE.spec, in_place::ALL_STOPPED.spec],
     &access::CONNECTION,
@@ -102,6 +102,7 @@ pub(crate) fn run(args: &ParsedArguments) -> Result<String, Failure> {
             is_rehearsal && (checks || is_set(&TO) || is_set(&OUT_DIR) || is_set(&copy::FROM)),
             "--rehearse cannot be used together with --check, --from, --to or --out-dir",
         ),
+        (is_set(&copy::SNAPSHOT) && !is_set(&copy::FROM), "--snapshot-file needs --from"),
         (is_set(&rehearse::WORK_DIR) && !is_rehearsal, "--work-dir needs --rehearse"),
         (
             is_set(&settings::FILE) && !is_rehearsal && !checks && !is_set(&TO),

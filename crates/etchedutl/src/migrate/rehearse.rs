@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use etched_cli::cobra::ParsedArguments;
 use etched_cli::flags;
 use etched_config::review::{Directory, MemberSettings, Review};
-use etched_migrate::Release;
+use etched_datadir::etcd_release::Release;
 use etched_recover::rehearsal::{Differences, Inconclusive, Rehearsal, RehearsalReport, rehearse};
 use etched_system::shell_quote;
 use serde_json::{Value, json};
@@ -137,7 +137,8 @@ impl Report {
     }
 
     fn not_shown(&self) -> Vec<String> {
-        let is_oldest = self.result.as_ref().is_ok_and(|report| report.release == Release::OLDEST);
+        let is_etcd_3_4 =
+            self.result.as_ref().is_ok_and(|report| report.release == Release::OLDEST);
         let uncompared = |report: &RehearsalReport| {
             (report.directory.index + report.directory.waiting).saturating_sub(report.indexes.1)
         };
@@ -155,7 +156,7 @@ impl Report {
             ),
             (true, "revisions that etcd had compacted before the copy"),
             (
-                is_oldest,
+                is_etcd_3_4,
                 "passwords, because etcd 3.4 hashes them with a random salt on each member",
             ),
             (self.settings.is_empty(), "settings, certificates and your own quota: add --settings"),
