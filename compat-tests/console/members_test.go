@@ -2,7 +2,6 @@ package console
 
 import (
 	"context"
-	"encoding/json"
 	"io"
 	"net/http"
 	"os"
@@ -19,30 +18,6 @@ import (
 
 	. "etched.local/compat-tests/support/harness"
 )
-
-func TestConsoleMembersResponseKeepsReleasedFields(t *testing.T) {
-	c := startConsole(t)
-	var answer, member fields
-	WithinSlowly(t, time.Minute, "a status and metrics", func() bool {
-		require.NoError(t, json.Unmarshal([]byte(c.ask("members", fields{})), &answer))
-		for _, one := range answer["members"].([]any) {
-			member = one.(fields)
-		}
-		return member["status"] != nil && member["metrics"] != nil
-	})
-	has := func(object any, names string) fields {
-		for name := range strings.FieldsSeq(names) {
-			require.Contains(t, object, name)
-		}
-		return object.(fields)
-	}
-	has(answer, "cluster_id members alarms revision report")
-	has(member, "id name urls is_learner is_read responds error is_denied")
-	status := has(member["status"], "version is_leader has_leader revision database_bytes used_bytes quota_bytes applied_index answer_millis")
-	metrics := has(member["metrics"], "is_etched has_leader peers is_repairing repairs syncs calls slow_watchers clients certificates failed_reloads")
-	require.NotEmpty(t, answer["cluster_id"])
-	require.Equal(t, []any{true, true, false}, []any{status["is_leader"], metrics["has_leader"], member["is_denied"]})
-}
 
 func TestConsoleShowsExportedCondition(t *testing.T) {
 	NeedsEtched(t)

@@ -1,6 +1,4 @@
 //! Lists the cluster's members with their metrics, and the diagnosis from the `etched-status` crate.
-//!
-//! Scripts read this JSON too, so it keeps fields that the page does not use.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,11 +18,8 @@ const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Members {
-    /// Empty if no member has responded.
-    cluster_id: String,
     /// The members, in the same order as the rows of the report.
     members: Vec<Member>,
-    alarms: Vec<Alarm>,
     revision: Option<i64>,
     report: Report,
 }
@@ -34,86 +29,31 @@ struct Member {
     id: String,
     name: String,
     urls: Vec<String>,
-    is_learner: bool,
     /// Whether the console currently sends its reads to this member.
     is_read: bool,
     responds: bool,
-    status: Option<Status>,
-    /// The reason why `status` is absent.
+    /// The reason why the member returned no status.
     error: Option<String>,
-    /// Whether the member responds but denies this user access to its status.
-    is_denied: bool,
     /// `None` if the member does not serve metrics at its client URL.
     metrics: Option<Metrics>,
-}
-
-#[derive(Debug, Serialize)]
-struct Status {
-    version: String,
-    is_leader: bool,
-    has_leader: bool,
-    revision: i64,
-    database_bytes: i64,
-    used_bytes: i64,
-    /// 0 if the server is too old to report it.
-    quota_bytes: i64,
-    applied_index: u64,
-    answer_millis: u128,
-}
-
-#[derive(Debug, Serialize)]
-struct Alarm {
-    member: String,
-    alarm: String,
-}
-
-impl Status {
-    fn of(member: &etched_status::Member) -> Option<Self> {
-        let status = member.status()?;
-        Some(Self {
-            version: status.version.clone(),
-            is_leader: status.leader == member.listed.id,
-            has_leader: status.leader != 0,
-            revision: status.header.as_ref().map_or(0, |header| header.revision),
-            database_bytes: status.db_size,
-            used_bytes: status.db_size_in_use,
-            quota_bytes: status.db_size_quota,
-            applied_index: status.raft_applied_index,
-            answer_millis: member.response_time().as_millis(),
-        })
-    }
 }
 
 pub(crate) async fn members(store: &Arc<Store>) -> Members {
     let (cluster, member_list) = tokio::join!(store.observer.monitor(), list_with_timeout(store));
     let read =
         member_list.ok().and_then(|member_list| member_list.header).map(|header| header.member_id);
-    let report = diagnose(&cluster);
-    let members = cluster.members.iter().zip(&report.members).map(|(member, row)| Member {
+    let members = cluster.members.iter().map(|member| Member {
         id: format!("{:x}", member.listed.id),
         name: member.listed.name.clone(),
         urls: member.listed.client_ur_ls.clone(),
-        is_learner: member.listed.is_learner,
         is_read: read == Some(member.listed.id),
         responds: member.responds(),
-        status: Status::of(member),
         error: member.error(),
-        is_denied: member.is_denied(),
-        metrics: member
-            .scrape()
-            .map(Metrics::from_scrape)
-            .or_else(|| (row.state == "repairing").then(Metrics::under_repair)),
+        metrics: member.scrape().map(Metrics::from_scrape),
     });
     let headers = cluster.members.iter().filter_map(|member| member.status()?.header.as_ref());
     let revision = headers.map(|header| header.revision).max();
-    let alarms = cluster.alarms().into_iter();
-    Members {
-        cluster_id: report.cluster_id.clone().unwrap_or_default(),
-        members: members.collect(),
-        alarms: alarms.map(|(id, alarm)| Alarm { member: format!("{id:x}"), alarm }).collect(),
-        revision,
-        report,
-    }
+    Members { members: members.collect(), revision, report: diagnose(&cluster) }
 }
 
 /// Lists the members with a short timeout. The search for a responsive endpoint continues in the background for the

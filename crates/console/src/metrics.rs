@@ -1,6 +1,6 @@
-//! The member metrics that `/api/members` reports.
+//! The member metrics that the page shows.
 //!
-//! etcd has no metrics for individual clients, repairs or certificates, so those fields are empty for etcd.
+//! etcd has no metrics for individual clients, so that field is empty for etcd.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,6 @@ use serde::Serialize;
 #[derive(Debug, Default, PartialEq, Serialize)]
 pub(crate) struct Metrics {
     is_etched: bool,
-    has_leader: Option<bool>,
-    /// The IDs of the connected peers.
-    peers: Vec<String>,
-    is_repairing: bool,
-    /// The number of repairs of each kind.
-    repairs: BTreeMap<String, f64>,
     /// The cumulative WAL fsync histogram, as upper bounds in seconds with their counts. The last bucket counts all
     /// fsyncs.
     syncs: Vec<(String, f64)>,
@@ -24,19 +18,6 @@ pub(crate) struct Metrics {
     slow_watchers: f64,
     /// Keyed by client address.
     clients: BTreeMap<String, Client>,
-    certificates: Vec<Certificate>,
-    /// The ports whose changed TLS files failed to reload.
-    failed_reloads: Vec<String>,
-}
-
-/// A certificate that a member uses. `kind` and `name` are empty for the member's own certificates.
-#[derive(Debug, PartialEq, Serialize)]
-struct Certificate {
-    port: String,
-    kind: String,
-    name: String,
-    /// Seconds since 1970.
-    expiry: f64,
 }
 
 #[derive(Debug, Default, PartialEq, Serialize)]
@@ -50,11 +31,6 @@ struct Client {
 }
 
 impl Metrics {
-    /// Returns the only metrics known for a member under repair, whose client port is closed.
-    pub(crate) fn under_repair() -> Self {
-        Self { is_etched: true, is_repairing: true, ..Self::default() }
-    }
-
     pub(crate) fn from_scrape(scrape: &Scrape) -> Self {
         let mut metrics = Self { is_etched: scrape.is_etched(), ..Self::default() };
         scrape.samples.iter().for_each(|sample| metrics.add(sample));
@@ -66,16 +42,6 @@ impl Metrics {
         let value = sample.value;
         let label = |name: &str| sample.label(name).to_owned();
         match name {
-            "etcd_server_has_leader" => self.has_leader = Some(value > 0.0),
-            "etcd_network_active_peers" if value > 0.0 => self.peers.push(label("Remote")),
-            "etched_repairs_total" if value > 0.0 => _ = self.repairs.insert(label("kind"), value),
-            "etched_certificate_expiry_timestamp_seconds" => {
-                let [port, kind, name] = ["port", "kind", "name"].map(label);
-                self.certificates.push(Certificate { port, kind, name, expiry: value });
-            }
-            "etched_certificate_reload_failed" if value > 0.0 => {
-                self.failed_reloads.push(label("port"));
-            }
             "etcd_disk_wal_fsync_duration_seconds_bucket" => self.syncs.push((label("le"), value)),
             "grpc_server_started_total" if value > 0.0 => {
                 *self.calls.entry(label("grpc_method")).or_default() += value;

@@ -3,7 +3,6 @@
 //! A probe is matched by the member ID that it returned, because a tunnelled URL can lead to any server.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use etched_client::endpoint::Endpoint;
 use etched_proto::etcdserverpb as pb;
@@ -153,16 +152,6 @@ impl Member {
         self.probe.scrape().filter(|_| self.responds())
     }
 
-    /// Returns the duration of the latest `Status` call.
-    pub fn response_time(&self) -> Duration {
-        self.probe.local.times.last().copied().unwrap_or_default()
-    }
-
-    /// Whether the member responds but denies this user access to its status.
-    pub fn is_denied(&self) -> bool {
-        self.responds() && self.probe.has_responded && self.probe.status.is_none()
-    }
-
     /// Returns the reason why the member returned no status.
     pub fn error(&self) -> Option<String> {
         match self.responds() {
@@ -284,7 +273,7 @@ impl Cluster {
 
     /// Returns the member ID and name of each alarm. Alarms are read from the statuses, because an alarm request goes
     /// through the raft log. A partitioned member may still report a cleared alarm.
-    pub fn alarms(&self) -> BTreeSet<(u64, String)> {
+    pub(crate) fn alarms(&self) -> BTreeSet<(u64, String)> {
         let parse = |error: &String| {
             let field = |name| error.split_whitespace().find_map(|word| word.strip_prefix(name));
             Some((field("memberID:").unwrap_or("0").parse().ok()?, printable(field("alarm:")?)))
