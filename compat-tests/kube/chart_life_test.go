@@ -51,19 +51,13 @@ func TestHelmRefusesWhatWouldStopTheStoreOrLeaveItsDataBehind(t *testing.T) {
 	})
 }
 
-func TestHelmKeepsTheJoinSecretAndATagOfEtcd(t *testing.T) {
+func TestHelmKeepsTheJoinSecret(t *testing.T) {
 	Plain.OnEtched(t, func(c *Case) {
 		secret := func() any { return at(c.Get(c.Path("v1", "secrets", fullName+"-join")), "data") }
-		c.helmDoes("install", "image.tag=3.7.5", "auth.rbac.existingSecret=given")
+		c.helmDoes("install", "auth.rbac.existingSecret=given")
 		before := secret()
-		said, err := c.helm("upgrade")
-		require.NoError(c, err, said)
-		require.Contains(c, said, "WARNING: the pods use the image example.com/etcd:3.7.5.")
+		c.helmDoes("upgrade")
 		require.Equal(c, before, secret())
-		require.Equal(c, "example.com/etcd:3.7.5", textAt(container(c.Get(c.Path("apps/v1", "statefulsets", fullName))), "image"))
-		said, err = c.helm("upgrade", "--reuse-values", regexp.MustCompile(`image\.tag=[\d.]+\d`).FindString(said))
-		require.NoError(c, err, said)
-		require.NotContains(c, said, "WARNING")
 	})
 }
 

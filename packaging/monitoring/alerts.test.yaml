@@ -16,7 +16,7 @@ tests:
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd", instance="a", le="0.064"}', values: 0+99x120}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd", instance="a", le="+Inf"}', values: 0+99x120}
       - {series: 'etcd_server_quota_backend_bytes{job="etcd", instance="a"}', values: 1000x120}
-      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="etcd", instance="a"}', values: 700x120}
+      - {series: 'etched_quota_used_bytes{job="etcd", instance="a"}', values: 700x120}
       # etched's database file may be larger than the quota.
       - {series: 'etcd_mvcc_db_total_size_in_bytes{job="etcd", instance="a"}', values: 1500x120}
       - {series: 'etched_disk_available_bytes{job="etcd", instance="a"}', values: 20e9x120}
@@ -198,7 +198,6 @@ tests:
     interval: 1m
     input_series:
       - {series: 'up{job="etcd", instance="a"}', values: 1x30}
-      - {series: 'go_info{job="etcd", instance="a", version="go1.26"}', values: 1x30}
       - {series: 'etcd_server_quota_backend_bytes{job="etcd", instance="a"}', values: 1000x30}
       - {series: 'etcd_mvcc_db_total_size_in_bytes{job="etcd", instance="a"}', values: 900x30}
       - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="etcd", instance="a"}', values: 100x30}
@@ -212,7 +211,7 @@ tests:
     input_series:
       - {series: 'up{job="etched", instance="a"}', values: 1x120}
       - {series: 'etcd_server_quota_backend_bytes{job="etched", instance="a"}', values: 1000x120}
-      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="etched", instance="a"}', values: 10+10x99 1000x20}
+      - {series: 'etched_quota_used_bytes{job="etched", instance="a"}', values: 10+10x99 1000x20}
       - series: >-
           grpc_server_handled_total{job="etched", instance="a", grpc_type="unary", grpc_service="etcdserverpb.KV",
           grpc_method="Txn", grpc_code="ResourceExhausted"}

@@ -167,14 +167,10 @@ groups:
             other busy processes and swapping.
           runbook: docs/FAILOVER.md#slow-networks-and-slow-disks
 
-      # Capacity. etcd counts its entire database file against the quota, whereas etched counts only the data. The rule
-      # recognises etcd by go_info, which etched does not export. For etched 0.1.1 and earlier, the size in use is the
-      # closest approximation.
+      # Capacity. etcd counts its entire database file against the quota, whereas etched counts only the data.
       - alert: EtcdSpaceLow
         expr: >-
-          (etched_quota_used_bytes or (etcd_mvcc_db_total_size_in_bytes and on (job, instance) go_info)
-          or etcd_mvcc_db_total_size_in_use_in_bytes)
-          / (etcd_server_quota_backend_bytes > 0) > 0.8
+          (etched_quota_used_bytes or etcd_mvcc_db_total_size_in_bytes) / (etcd_server_quota_backend_bytes > 0) > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -274,11 +274,8 @@ impl Probe {
 
     /// Returns the bytes that count towards the quota. etcd counts its whole database file.
     pub(crate) fn used_bytes(&self) -> Option<u64> {
-        let name = match self.is_etched() {
-            true => "etcd_mvcc_db_total_size_in_use_in_bytes",
-            false => "etcd_mvcc_db_total_size_in_bytes",
-        };
-        let bytes = self.value("etched_quota_used_bytes").or_else(|| self.value(name));
+        let bytes = self.value("etched_quota_used_bytes");
+        let bytes = bytes.or_else(|| self.value("etcd_mvcc_db_total_size_in_bytes"));
         bytes.map(|bytes| bytes as u64).or_else(|| self.status.as_ref()?.db_size.try_into().ok())
     }
 

@@ -141,20 +141,7 @@ resources:
 {{- $repository := required $missing .Values.image.repository -}}
 {{- with .Values.image.registry }}{{ . }}/{{ end -}}
 {{ $repository }}
-{{- with .Values.image.digest }}@{{ . }}{{ else }}:{{ .Values.image.tag | default (include "etched.defaultTag" .) }}{{ end -}}
-{{- end -}}
-
-{{/*
-If the existing StatefulSet uses an etcd version as its image tag, keep that tag, because the registry may have no
-other. NOTES.txt prints a warning in this case.
-*/}}
-{{- define "etched.defaultTag" -}}
-{{- $tag := .Chart.Version -}}
-{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "etched.fullname" .) -}}
-{{- range dig "spec" "template" "spec" "containers" list $set -}}
-{{- if eq .name "etcd" }}{{ $tag = regexFind ":3[.]7[.][0-9]+$" .image | trimPrefix ":" | default $tag }}{{ end -}}
-{{- end -}}
-{{ $tag }}
+{{- with .Values.image.digest }}@{{ . }}{{ else }}:{{ .Values.image.tag | default .Chart.Version }}{{ end -}}
 {{- end -}}
 
 {{/* The name of the Secret that a pod needs to join the cluster automatically. */}}
