@@ -287,6 +287,21 @@ func TestBackupTrustsSelfSignedStoreCertOnlyIfConfigured(t *testing.T) {
 	for _, variable := range []string{"AWS_CA_BUNDLE=", "SSL_CERT_FILE="} {
 		bucketAt(store.URL, variable+bundle).must(t, "list")
 	}
+
+	// The client for the bundle has the same timeouts as the default client.
+	for _, timeout := range []string{"AWS_TIMEOUT=500ms 1s", "AWS_READ_TIMEOUT=500ms 1s"} {
+		bucket.Lock()
+		bucket.faultAt = len(bucket.requests)
+		bucket.fault = func(_ http.ResponseWriter, request *http.Request, _ serveRequest) {
+			select {
+			case <-request.Context().Done():
+			case <-time.After(20 * time.Second):
+				t.Errorf("%s had no effect", timeout)
+			}
+		}
+		bucket.Unlock()
+		bucketAt(store.URL, "AWS_CA_BUNDLE="+bundle, timeout).must(t, "list")
+	}
 }
 
 func TestBackupVerifySurvivesConcurrentPruneAndCompaction(t *testing.T) {

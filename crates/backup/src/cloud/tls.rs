@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use etched_tls::TlsInfo;
+use jiff::{Span, SpanRelativeTo};
 use object_store::client::{
     HttpClient, HttpConnector as _, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
     ReqwestConnector,
@@ -104,6 +105,9 @@ fn bundle_client(bundle: &Path, options: &ClientOptions) -> Option<HttpClient> {
         .user_agent(option(Key::UserAgent).unwrap_or_else(|| "etchedutl".to_owned()))
         .timeout(timeout(Key::Timeout)?)
         .connect_timeout(timeout(Key::ConnectTimeout)?);
+    if let Some(read_timeout) = timeout(Key::ReadTimeout) {
+        builder = builder.read_timeout(read_timeout);
+    }
     if let Some(url) = option(Key::ProxyUrl) {
         let excluded = option(Key::ProxyExcludes).as_deref().and_then(NoProxy::from_string);
         builder = builder.proxy(Proxy::all(url).ok()?.no_proxy(excluded));
@@ -111,9 +115,16 @@ fn bundle_client(bundle: &Path, options: &ClientOptions) -> Option<HttpClient> {
     builder.build().ok().map(HttpClient::new)
 }
 
-/// Parses a duration such as `90s`, `2 min` or `2m30s`. `object_store` exposes its settings only as strings.
+/// Parses a duration such as `90s`, `2 min` or `500ms 1s`. `object_store` exposes its settings only as strings, and its
+/// parser is private. It accepts the units in any order, which jiff does not, so each term is parsed separately.
 fn parse_duration(text: &str) -> Option<Duration> {
-    text.parse::<jiff::SignedDuration>().ok()?.try_into().ok()
+    let is_same_term =
+        |left: &u8, right: &u8| !left.is_ascii_alphabetic() || right.is_ascii_alphabetic();
+    let parse_term = |term: &[u8]| {
+        let span: Span = str::from_utf8(term).ok()?.trim().parse().ok()?;
+        Duration::try_from(span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?).ok()
+    };
+    text.as_bytes().chunk_by(is_same_term).map(parse_term).sum()
 }
 
 #[cfg(test)]
@@ -129,7 +140,10 @@ mod tests {
             ("2 min", 120_000),
             ("2m30s", 150_000),
             ("2m 30s", 150_000),
+            ("500ms 1s", 1_500),
+            ("1s1s", 2_000),
             ("1hr", 3_600_000),
+            ("1day", 86_400_000),
         ] {
             assert_eq!(parse_duration(text), Some(Duration::from_millis(millis)), "{text}");
         }
