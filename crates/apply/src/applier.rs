@@ -150,6 +150,20 @@ impl Applier {
         }
     }
 
+    /// Applies the normal entry at `index` in a tool, which has no clock and no waiting client.
+    ///
+    /// # Errors
+    /// As [`apply`](Self::apply).
+    pub fn replay(
+        &mut self,
+        index: u64,
+        caller: &Caller,
+        request: Request,
+    ) -> Result<ApplyResult, Fatal> {
+        let wants_response = false;
+        self.apply(index, caller, request, Duration::ZERO, wants_response)
+    }
+
     /// Applies the normal entry at `index`. `wants_response` says whether a client waits for the response.
     ///
     /// # Errors

@@ -22,7 +22,6 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use etched_apply::entry::with_decoded;
@@ -399,8 +398,7 @@ impl SourceDirectory {
                     return Ok(false);
                 };
                 let before = applier.revision();
-                let applied =
-                    applier.apply(entry.index, &caller, request, Duration::ZERO, false)?;
+                let applied = applier.replay(entry.index, &caller, request)?;
                 Ok(applied.response.is_err() && applier.revision() == before)
             });
             match is_refused {

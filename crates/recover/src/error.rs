@@ -1,5 +1,6 @@
-//! Errors from reading a data directory and from creating a new one.
+//! Errors from reading a data directory, from creating a new one, and from a rehearsal.
 
+use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -131,3 +132,17 @@ impl From<ImportError> for RecoverError {
         Self::Write(error.into())
     }
 }
+
+/// Why a rehearsal has no result.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Inconclusive(pub(crate) String);
+
+pub(crate) fn context<E: Display>(step: &'static str) -> impl Fn(E) -> Inconclusive {
+    move |error| Inconclusive(format!("{step}: {error}"))
+}
+
+pub(crate) const BAD_SNAPSHOT: &str = "the snapshot cannot be used";
+pub(crate) const BAD_COPY: &str =
+    "the copy is inconsistent or damaged, or etched would refuse the directory";
+pub(crate) const BAD_WORK: &str = "cannot use the temporary files";

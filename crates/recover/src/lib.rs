@@ -19,7 +19,6 @@
 mod compare;
 mod directory;
 mod error;
-mod etcd_hash;
 mod killed;
 mod log;
 pub mod rehearsal;
@@ -29,7 +28,6 @@ mod state_file;
 pub use compare::{Comparison, Incomparable, Note, compare};
 pub use directory::{Alarm, Directory, MemberRole, Position, recover};
 pub use error::{ReadError, RecoverError};
-pub use etcd_hash::hash_etcd_database;
 pub use etched_proto::MemberId;
 pub use killed::{IncompleteDatabase, check_complete};
-pub use state_file::Software;
+pub use state_file::{Software, hash_etcd_database};

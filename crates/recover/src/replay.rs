@@ -98,8 +98,7 @@ pub(crate) fn apply(applier: &mut Applier, entry: &Entry) -> Result<(), Fatal> {
         return with_decoded(entry, |decoded| {
             let Some(decoded) = decoded else { return Ok(()) };
             let Some(request) = decoded.request else { return Ok(()) };
-            let applied =
-                applier.apply(entry.index, &decoded.caller, request, Duration::ZERO, false);
+            let applied = applier.replay(entry.index, &decoded.caller, request);
             // A rejected request has no effect, as on the original servers.
             applied.map(drop)
         });

@@ -10,9 +10,10 @@ use etched_datadir::buckets::contents::{RestoreSource as _, import_view};
 use etched_datadir::error::StartError;
 use etched_datadir::etcd_release::supported_version;
 use etched_datadir::import::{Import, ImportError};
+use etched_datadir::load::{LoadedStore, OFFLINE_LEASE_OPTIONS};
 use etched_datadir::offline::Offline;
 use etched_datadir::takeover::DiskSource;
-use etched_mvcc::{RawRecord, Record, Records, RecordsError, Revision};
+use etched_mvcc::{KvHash, RawRecord, Record, Records, RecordsError, Revision};
 use etched_storage::{Applied, Options, Storage, Table};
 use etched_wal::disk::{DiskFile as _, RealDisk, RealFile, open_to_read};
 
@@ -188,4 +189,20 @@ impl Records for EtcdDatabase {
     fn run_in_parallel(&self, work: &(dyn Fn() + Sync)) {
         etched_storage::run_on_two_threads(work);
     }
+}
+
+/// Returns HashKV of an etcd snapshot or database at `revision`, where 0 means the latest revision. Holds only the key
+/// index in memory, and does not modify the file.
+///
+/// # Errors
+/// Fails if the file cannot be read or does not contain that revision.
+pub fn hash_etcd_database(path: &Path, revision: i64) -> Result<KvHash, ReadError> {
+    let file = StateFile::Etcd(EtcdDatabase::open(path)?);
+    // The hash depends only on the keys and the compaction state, so any cluster version is accepted.
+    let rows = |table| match table {
+        Table::Meta => file.rows(table),
+        _ => Ok(Vec::new()),
+    };
+    let loaded = LoadedStore::read_parts(OFFLINE_LEASE_OPTIONS, file.records(), None, &rows)?;
+    Ok(loaded.hash_kv(revision)?)
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::time::Duration;
 
 use etched_apply::applier::Applier;
 use etched_apply::entry::{plaintext_password, with_decoded};
@@ -14,7 +13,7 @@ use etched_datadir::progress::Progress;
 use etched_storage::{Applied, Durability, Storage};
 use etched_wal::disk::RealDisk;
 
-use super::error::{BAD_COPY, BAD_WORK, Inconclusive, context};
+use crate::error::{BAD_COPY, BAD_WORK, Inconclusive, context};
 
 /// A batch is written once its records reach this many bytes, or after `BATCH_ENTRIES` entries.
 const BATCH_BYTES: usize = 8 << 20;
@@ -30,7 +29,7 @@ pub(super) struct Log<'p> {
     /// The consistent index of the copy's database.
     pub(super) database_index: u64,
     /// Whether etcd 3.4 wrote the WAL.
-    pub(super) is_3_4: bool,
+    pub(super) is_etcd_3_4: bool,
 }
 
 /// Applies the entries from `first` to `last`, and returns how many there were of each kind.
@@ -46,7 +45,7 @@ pub(super) fn run(
     let mut apply_entry = |entry: Entry| {
         let Entry { index, term, .. } = &entry;
         let before = applier.revision();
-        let kind = apply(&mut applier, &entry, log.is_3_4).map_err(context(CANNOT_APPLY))?;
+        let kind = apply(&mut applier, &entry, log.is_etcd_3_4).map_err(context(CANNOT_APPLY))?;
         *kinds.entry(kind).or_default() += 1;
         if *index > log.database_index && applier.revision() != before {
             let reason = "the database in the copy is behind its WAL: stop etcd 3.4 before you copy its directory";
@@ -90,7 +89,7 @@ fn write(applier: &mut Applier, storage: &Storage, at: Applied) -> Result<(), In
 }
 
 /// Applies an entry, and returns its kind.
-fn apply(applier: &mut Applier, entry: &Entry, is_oldest: bool) -> Result<&'static str, Fatal> {
+fn apply(applier: &mut Applier, entry: &Entry, is_etcd_3_4: bool) -> Result<&'static str, Fatal> {
     if entry.kind != EntryKind::Normal {
         return crate::replay::apply(applier, entry).map(|()| "members");
     }
@@ -99,7 +98,7 @@ fn apply(applier: &mut Applier, entry: &Entry, is_oldest: bool) -> Result<&'stat
             return Ok("empty");
         };
         // etcd 3.4 hashes the password with a random salt, so passwords are not compared.
-        if is_oldest && let Some(password) = plaintext_password(&mut request) {
+        if is_etcd_3_4 && let Some(password) = plaintext_password(&mut request) {
             password.clear();
         }
         let kind = match request {
@@ -115,6 +114,6 @@ fn apply(applier: &mut Applier, entry: &Entry, is_oldest: bool) -> Result<&'stat
             Request::ClusterMemberAttrSet(_) => "members",
             Request::ClusterVersionSet(_) | Request::DowngradeInfoSet(_) => "version",
         };
-        applier.apply(entry.index, &caller, request, Duration::ZERO, false).map(|_| kind)
+        applier.replay(entry.index, &caller, request).map(|_| kind)
     })
 }

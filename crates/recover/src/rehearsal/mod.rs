@@ -14,7 +14,6 @@
 
 mod apply;
 mod difference;
-mod error;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -34,11 +33,11 @@ use etched_datadir::takeover::{self, EtcdDirectory, Examined};
 use etched_storage::{Durability, Storage, Table};
 use etched_system::ScratchDir;
 
+pub use crate::error::Inconclusive;
+use crate::error::{BAD_COPY, BAD_SNAPSHOT, BAD_WORK, context};
 use crate::replay::{ELECTION_TIMEOUT, HEARTBEAT, applier};
 use crate::state_file::{EtcdDatabase, StateFile};
 pub use difference::Differences;
-pub use error::Inconclusive;
-use error::{BAD_COPY, BAD_SNAPSHOT, BAD_WORK, context};
 
 /// The inputs of a rehearsal.
 #[derive(Debug, Clone)]
@@ -117,7 +116,8 @@ pub fn rehearse(
 
     step("comparing the result with etcd's");
     let compare = |ours| {
-        difference::between(&inputs.copy, ours, inputs.is_3_4()).map_err(context("cannot compare"))
+        difference::between(&inputs.copy, ours, inputs.is_etcd_3_4())
+            .map_err(context("cannot compare"))
     };
     let applied = compare(&ours)?;
 
@@ -213,7 +213,7 @@ impl Inputs {
         Ok(Self { snapshot, copy, paths, examined, cluster })
     }
 
-    fn is_3_4(&self) -> bool {
+    fn is_etcd_3_4(&self) -> bool {
         self.examined.found.version.as_deref() == Some(takeover::examine::VERSION_3_4)
     }
 
@@ -221,7 +221,7 @@ impl Inputs {
         apply::Log {
             dir: &self.paths.wal,
             database_index: self.examined.found.index,
-            is_3_4: self.is_3_4(),
+            is_etcd_3_4: self.is_etcd_3_4(),
         }
     }
 
@@ -239,7 +239,10 @@ impl Inputs {
             )));
         }
         // etcd 3.4's consistent index does not cover trailing lease, alarm and compaction entries.
-        Ok((snapshot + 1, if self.is_3_4() { copy.max(self.examined.committed) } else { copy }))
+        Ok((
+            snapshot + 1,
+            if self.is_etcd_3_4() { copy.max(self.examined.committed) } else { copy },
+        ))
     }
 }
 
