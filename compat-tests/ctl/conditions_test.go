@@ -22,7 +22,7 @@ type definedCondition struct{ name, severity, manual string }
 func definedConditions(t *testing.T) map[string]definedCondition {
 	conditions := map[string]definedCondition{}
 	rows := regexp.MustCompile(`(\w+) = "([a-z-]+)", (\w+), \w+, "(.*)";`)
-	for _, row := range rows.FindAllStringSubmatch(fileText(t, repositoryRoot, "crates/exposition/src/condition.rs"), -1) {
+	for _, row := range rows.FindAllStringSubmatch(fileText(t, repositoryRoot, "crates/conditions/src/lib.rs"), -1) {
 		conditions[row[2]] = definedCondition{row[1], row[3], row[4]}
 	}
 	require.NotEmpty(t, conditions)

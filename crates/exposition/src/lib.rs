@@ -2,7 +2,6 @@
 //!
 //! Every program that serves `/metrics` uses this crate: the server, the gRPC proxy and the continuous backup.
 
-pub mod condition;
 mod process;
 
 use std::fmt::{Display, Write as _};

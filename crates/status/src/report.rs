@@ -1,7 +1,7 @@
 //! The diagnosis. Its JSON format and finding IDs are documented for scripts, so they may only be extended.
 
-pub(crate) use etched_exposition::condition::Condition;
-pub use etched_exposition::condition::Severity;
+pub(crate) use etched_conditions::Condition;
+pub use etched_conditions::Severity;
 use serde::{Serialize, Serializer};
 
 use crate::cluster::Member;

@@ -1,5 +1,7 @@
 //! Determines a member's state from its responses, falling back to what the other members report about it.
 
+use etched_conditions::WaitReason;
+
 use crate::cluster::{Cluster, LinkFault, Member};
 use crate::probe::{Failure, HANG};
 
@@ -88,6 +90,8 @@ impl<'c> State<'c> {
         let has_exited = faults.contains(&LinkFault::Refused);
         let reported = |name| cluster.reported(name, "peer", id).filter(|_| !has_exited);
         let wait_reason = reported("etched_peer_waiting").map(|sample| sample.label("reason"));
+        let needs_peers =
+            wait_reason.and_then(WaitReason::from_name) == Some(WaitReason::NeedsPeers);
         let is_repairing = reported("etched_peer_repair_in_progress").is_some();
         let is_linked =
             is_heard && !has_exited || faults.is_empty() && cluster.witnesses(id).next().is_some();
@@ -104,9 +108,7 @@ impl<'c> State<'c> {
         let is_unconfirmed = cluster.witnesses(id).next().is_none()
             && cluster.leader().is_some_and(|leader| leader == id || !probe.is_given);
         match (&probe.failure, wait_reason) {
-            (_, Some("needs_peers")) if is_repairing && cluster.leader().is_some() => {
-                Self::Repairing
-            }
+            _ if needs_peers && is_repairing && cluster.leader().is_some() => Self::Repairing,
             (_, Some(reason)) => Self::Waiting(reason),
             _ if is_repairing => Self::Repairing,
             // A forwarded port with no server behind it also aborts the handshake.

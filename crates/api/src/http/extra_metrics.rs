@@ -4,8 +4,8 @@ use std::fmt::Display;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::SystemTime;
 
+use etched_conditions::Condition;
 use etched_exposition::Family;
-use etched_exposition::condition::{self, Condition};
 use etched_member::auth::root_user;
 use etched_member::cluster::setting_warnings;
 use etched_member::repair::evidence::repair_state::{metrics, render_free_space};
@@ -91,7 +91,13 @@ fn conditions(text: &mut String, api: &Api) {
         (Condition::TokenKeysUnusable, member.auth.has_unusable_key_files()),
         (Condition::WalCannotGrow, metrics.is_wal_blocked.load(Relaxed)),
     ];
-    condition::render(text, states);
+    let help = "1 while this member has the condition, otherwise 0. The label is the ID of the finding in etchedutl status.";
+    let mut family = Family::new(text, etched_conditions::METRIC, "gauge", help);
+    for (condition, is_true) in states {
+        let severity = condition.severity().name();
+        let labels = format!("condition=\"{}\",severity=\"{severity}\"", condition.id());
+        family.sample(&labels, u8::from(is_true));
+    }
 }
 
 fn certificates(text: &mut String, api: &Api) {

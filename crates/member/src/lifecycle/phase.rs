@@ -10,6 +10,7 @@
 
 use std::fmt;
 
+pub use etched_conditions::WaitReason;
 use etched_exposition::Family;
 
 use crate::repair::evidence::damage::DamageKind;
@@ -32,17 +33,6 @@ pub enum Phase {
         reason: StopReason,
         is_published: bool,
     },
-}
-
-/// What a member in standby waits for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WaitReason {
-    /// The member has no usable data, and its peers cannot help yet.
-    NeedsPeers,
-    FullDisk,
-    OlderCopy,
-    OtherHistory,
-    Outvoted,
 }
 
 /// The reasons why a running member cannot serve all calls, in order of decreasing severity.
@@ -211,31 +201,6 @@ impl Phase {
 impl fmt::Display for Phase {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "this member {}", self.describe().2)
-    }
-}
-
-impl WaitReason {
-    /// Returns the metric label for this reason.
-    pub const fn name(self) -> &'static str {
-        self.describe().0
-    }
-
-    pub(crate) fn from_name(name: &str) -> Option<Self> {
-        [Self::NeedsPeers, Self::FullDisk, Self::OlderCopy, Self::OtherHistory, Self::Outvoted]
-            .into_iter()
-            .find(|reason| reason.name() == name)
-    }
-
-    const fn describe(self) -> (&'static str, &'static str) {
-        match self {
-            Self::NeedsPeers => ("needs_peers", "waits for a repair or for its cluster"),
-            Self::FullDisk => ("full_disk", "waits for space on its disk"),
-            Self::OlderCopy => ("older_copy", "waits for an operator: its data is an older copy"),
-            Self::OtherHistory => {
-                ("other_history", "waits for an operator: it has another history")
-            }
-            Self::Outvoted => ("outvoted", "waits for an operator: a quorum has other data"),
-        }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use etched_exposition::condition::METRIC;
+use etched_conditions::METRIC;
 
 use super::facts::Facts;
 use crate::cluster::Member;

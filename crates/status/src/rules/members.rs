@@ -1,6 +1,8 @@
 //! Reports one finding for each member that is not serving. A membership change is advised only if the cluster has the
 //! quorum to commit it.
 
+use etched_conditions::WaitReason;
+
 use super::commands::{DISK_LOAD, on_machine};
 use super::facts::{Facts, names, sentences};
 use super::{links, speed};
@@ -70,7 +72,7 @@ fn fault(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<Finding
             ),
         State::Stalled => stalled(facts, member),
         State::CatchingUp => catching_up(facts, member),
-        State::Waiting(reason) => waiting(facts, member, reason),
+        State::Waiting(label) => waiting(facts, member, label),
         State::Repairing => finding(Condition::MemberRepairing, "is under repair")
             .evidence("The member has asked another member for a copy of the database or for a new member ID.")
             .advise("Leave the member running, and do not stop any other member. If this persists, its log shows what \
@@ -212,46 +214,47 @@ fn catching_up(facts: &Facts<'_>, member: &Member) -> Finding {
             client URL is reachable from here.", facts.wait_command())
 }
 
-fn waiting(facts: &Facts<'_>, member: &Member, reason: &str) -> Finding {
+fn waiting(facts: &Facts<'_>, member: &Member, label: &str) -> Finding {
+    let reason = WaitReason::from_name(label);
     let evidence = format!(
         "The member has closed its client port, and reports the reason {} to the other members.",
-        printable(reason)
+        printable(label)
     );
     let finding = |id, predicate| Finding::for_member(id, member, predicate).evidence(&evidence);
     let (predicate, first) = match reason {
-        "full_disk" => {
+        Some(WaitReason::FullDisk) => {
             return finding(Condition::DiskFull, "is waiting for free disk space").advise(
                 "Free up space or enlarge the volume on the member's machine. The member then rejoins automatically.",
                 on_machine(member, "df -h"),
             );
         }
-        "older_copy" => (
+        Some(WaitReason::OlderCopy) => (
             "needs manual action: its data is an older copy",
             "Put the right data directory back, or finish the rollback on all members.",
         ),
-        "other_history" => (
+        Some(WaitReason::OtherHistory) => (
             "needs manual action: its history differs from the cluster's",
             "Finish the restore on all members, or decide which side has the right data.",
         ),
-        "outvoted" => (
+        Some(WaitReason::Outvoted) => (
             "needs manual action: a quorum has different data",
             "Decide which side has the right data.",
         ),
-        "needs_peers" if facts.commits() != Some(true) => (
+        Some(WaitReason::NeedsPeers) if facts.commits() != Some(true) => (
             "has no usable data, and is waiting for the other members",
             "Start the members that are stopped.",
         ),
-        "needs_peers" => (
+        Some(WaitReason::NeedsPeers) => (
             "has no usable data, and is waiting to join or to be repaired",
             "Check that its data directory is mounted.",
         ),
-        _ => (
+        None => (
             "is waiting, and is not serving clients",
             "This version of etchedutl does not recognise that reason.",
         ),
     };
     let finding = finding(Condition::MemberWaiting, predicate);
-    if facts.commits() != Some(true) || reason != "older_copy" {
+    if facts.commits() != Some(true) || reason != Some(WaitReason::OlderCopy) {
         return finding.advise(
             format!("{first} The member's log lists the steps."),
             facts.log_command(Some(member)),

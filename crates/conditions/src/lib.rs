@@ -1,9 +1,11 @@
 //! Defines every condition that can be wrong with a cluster. Members export those that only they can know, in the
-//! metric [`METRIC`], and `etchedutl status` infers the others. This module detects nothing.
+//! metric [`METRIC`], and `etchedutl status` infers the others. This crate detects nothing.
 //!
 //! `compat-tests/ctl/testdata/conditions.txt` maps each log warning and each alert to these conditions.
 
-use crate::Family;
+mod wait_reason;
+
+pub use wait_reason::WaitReason;
 
 /// The gauge that is 1 while a condition holds. Its labels are `condition` and `severity`.
 pub const METRIC: &str = "etched_condition";
@@ -141,15 +143,4 @@ conditions! {
     FsyncDisabled = "fsync-disabled", Note, PASSES, "STATUS.md#notes";
     AuthDisabled = "auth-disabled", Note, PASSES, "CERTIFICATES.md#users";
     DatabaseFragmented = "database-fragmented", Note, PASSES, "SETTINGS.md#automatic-maintenance";
-}
-
-/// Appends [`METRIC`], given each condition and whether it holds.
-pub fn render(text: &mut String, states: impl IntoIterator<Item = (Condition, bool)>) {
-    let help = "1 while this member has the condition, otherwise 0. The label is the ID of the finding in etchedutl status.";
-    let mut family = Family::new(text, METRIC, "gauge", help);
-    for (condition, is_true) in states {
-        let severity = condition.severity().name();
-        let labels = format!("condition=\"{}\",severity=\"{severity}\"", condition.id());
-        family.sample(&labels, u8::from(is_true));
-    }
 }
