@@ -16,15 +16,8 @@ const RELEASES: [(&str, &str); 6] = [
 ];
 
 /// The packages that the server does not need. The default set does not compile them or their libraries.
-const TOOL_PACKAGES: [&str; 7] = [
-    "etchedutl",
-    "etched-backup",
-    "etched-console",
-    "etched-migrate",
-    "etched-recover",
-    "etched-status",
-    "xtask",
-];
+const TOOL_PACKAGES: [&str; 6] =
+    ["etchedutl", "etched-backup", "etched-console", "etched-recover", "etched-status", "xtask"];
 
 /// The release whose library tests must pass unchanged. Earlier tests expect an error text that 0.1.3 changed.
 const LIBRARY_RELEASE: &str = "487fcd442936";

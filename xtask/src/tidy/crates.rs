@@ -129,24 +129,9 @@ const RULES: [CrateRule; 43] = [
         must_not_reach: &[],
     },
     CrateRule {
-        name: "etched-migrate",
-        may_use: &[
-            "etched-system",
-            "etched-client",
-            "etched-bolt",
-            "etched-proto",
-            "etched-mvcc",
-            "etched-wal",
-            "etched-storage",
-            "etched-tls",
-            "etched-cluster",
-            "etched-datadir",
-        ],
-        must_not_reach: &[],
-    },
-    CrateRule {
         name: "etched-backup",
         may_use: &[
+            "etched-cluster",
             "etched-system",
             "etched-bolt",
             "etched-proto",
@@ -167,7 +152,7 @@ const RULES: [CrateRule; 43] = [
             "etched-proto",
             "etched-tls",
             "etched-client",
-            "etched-exposition",
+            "etched-conditions",
         ],
         must_not_reach: &[],
     },
@@ -198,6 +183,7 @@ const RULES: [CrateRule; 43] = [
             "etched-authentication",
             "etched-metrics",
             "etched-datadir",
+            "etched-conditions",
             "etched-exposition",
             "etched-settings",
         ],
@@ -222,6 +208,7 @@ const RULES: [CrateRule; 43] = [
             "etched-metrics",
             "etched-datadir",
             "etched-member",
+            "etched-conditions",
             "etched-exposition",
             "etched-net",
             "etched-settings",
@@ -336,7 +323,7 @@ const RULES: [CrateRule; 43] = [
         may_use: &[
             "etched-bolt",
             "etched-client",
-            "etched-migrate",
+            "etched-datadir",
             "etched-backup",
             "etched-recover",
             "etched-console",
@@ -363,6 +350,7 @@ const RULES: [CrateRule; 43] = [
         ],
         must_not_reach: &[],
     },
+    CrateRule { name: "etched-conditions", may_use: &[], must_not_reach: &NET_AND_RAFT },
     CrateRule { name: "etched-exposition", may_use: &[], must_not_reach: &NET_AND_RAFT },
     CrateRule {
         name: "etched-net",
@@ -405,7 +393,7 @@ const TEST_SUPPORT: [&str; 3] = ["etched-sim", "etched-fuzz", "etched-test-featu
 /// Each entry lists the workspace crates that a crate may use only in its tests. Those tests start a whole server, or a
 /// member without its listeners.
 const ONLY_IN_TESTS: [(&str, &[&str]); 2] = [
-    ("etched-migrate", &["etched-server"]),
+    ("etched-backup", &["etched-server"]),
     (
         "etched-sim",
         &[
