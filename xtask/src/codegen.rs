@@ -51,7 +51,7 @@ fn generate(root: &Path) -> Result<(), String> {
         .bytes(".")
         .emit_rerun_if_changed(false)
         .out_dir(out)
-        .compile_fds(descriptors.clone())
+        .compile_fds(with_readable_field_names(descriptors.clone()))
         .and_then(|()| generate_services(descriptors.clone(), services))
         .map_err(|error| format!("code generation: {error}"))?;
     // Strip comments. They are not part of the interface, so editing one must not change the descriptor file.
@@ -59,6 +59,16 @@ fn generate(root: &Path) -> Result<(), String> {
     let path = out.join(DESCRIPTORS);
     std::fs::write(&path, descriptors.encode_to_vec())
         .map_err(|error| format!("{}: {error}", path.display()))
+}
+
+/// Renames fields such as `peerURLs`, which prost would split after `UR`. The wire format has no field names, and the
+/// JSON names come from the unchanged descriptor file.
+fn with_readable_field_names(mut descriptors: FileDescriptorSet) -> FileDescriptorSet {
+    let messages = descriptors.file.iter_mut().flat_map(|file| &mut file.message_type);
+    for field in messages.flat_map(|message| &mut message.field) {
+        field.name = Some(field.name().replace("URLs", "Urls"));
+    }
+    descriptors
 }
 
 /// Generates the services outside the proto crate. Nearly every other crate depends on the proto crate, so it must

@@ -297,11 +297,11 @@ impl Subject {
                     .decode_response::<pb::MemberAddResponse>()
                     .and_then(|response| response.member);
                 let subject = added.iter().map(|new| new.id).fold(self, with_member);
-                subject.peer_urls(&add.peer_ur_ls).with("learner", FieldValue::Bool(add.is_learner))
+                subject.peer_urls(&add.peer_urls).with("learner", FieldValue::Bool(add.is_learner))
             }
             "MemberUpdate" => {
                 let update: pb::MemberUpdateRequest = call.request()?;
-                with_member(self, update.id).peer_urls(&update.peer_ur_ls)
+                with_member(self, update.id).peer_urls(&update.peer_urls)
             }
             "MemberRemove" => with_member(self, call.request::<pb::MemberRemoveRequest>()?.id),
             "MemberPromote" => with_member(self, call.request::<pb::MemberPromoteRequest>()?.id),

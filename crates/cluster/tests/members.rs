@@ -35,7 +35,7 @@ fn published_attributes_are_stored_only_for_existing_members() {
     assert_eq!(rows, [cluster.members[&2].row()]);
     let listed = cluster.members[&2].to_proto();
     assert_eq!((listed.id, &*listed.name, listed.is_learner), (2, "b", true));
-    assert_eq!(listed.client_ur_ls, ["http://b:1"]);
+    assert_eq!(listed.client_urls, ["http://b:1"]);
     assert_eq!(cluster.set_attributes(3, "c".to_owned(), Vec::new()), []);
 }
 

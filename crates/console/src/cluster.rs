@@ -45,7 +45,7 @@ pub(crate) async fn members(store: &Arc<Store>) -> Members {
     let members = cluster.members.iter().map(|member| Member {
         id: format!("{:x}", member.listed.id),
         name: member.listed.name.clone(),
-        urls: member.listed.client_ur_ls.clone(),
+        urls: member.listed.client_urls.clone(),
         is_read: read == Some(member.listed.id),
         responds: member.responds(),
         error: member.error(),

@@ -2,8 +2,8 @@
 
 use etched_bolt::snapshot::Status;
 use etched_cli::cobra::ParsedArguments;
-use etched_system::size_text;
 use etched_mvcc::KvHash;
+use etched_system::size_text;
 
 use crate::usage::WRITE_OUT;
 use crate::{Failure, sanitize};

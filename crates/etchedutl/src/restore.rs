@@ -6,10 +6,10 @@ use etched_cli::go_values::{io_reason, quote};
 use etched_cli::urls::{Url, UrlError};
 use etched_config::initial_cluster::{BootstrapError, InitialCluster};
 use etched_datadir::error::RestoreError;
+use etched_datadir::etcd_release::Release;
 use etched_datadir::export::{ExportError, restore_for};
 use etched_datadir::offline::Offline;
 use etched_datadir::restore::Restore;
-use etched_datadir::etcd_release::Release;
 use etched_recover::check_complete;
 
 use crate::Failure;

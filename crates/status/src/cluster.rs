@@ -115,7 +115,7 @@ impl Member {
 
     pub(crate) fn has_url(&self, url: &str) -> bool {
         self.listed
-            .client_ur_ls
+            .client_urls
             .iter()
             .any(|advertised| printable(&Endpoint::parse(advertised, false).to_string()) == url)
     }

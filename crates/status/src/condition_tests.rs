@@ -129,7 +129,7 @@ fn expired_peer_ca_blocks_restarts_only_without_another_valid_ca() {
             )
         });
         let mut list = list("m", &[1, 2, 3]);
-        list.members[0].peer_ur_ls.extend(is_secure.then(|| "https://m1:3".to_owned()));
+        list.members[0].peer_urls.extend(is_secure.then(|| "https://m1:3".to_owned()));
         let probes = Vec::from([1, 2, 3].map(|id| serving(id, &metrics.concat())));
         let report = diagnose(&Cluster::new(Some(&list), probes));
         assert!(finding_ids(&report).starts_with("certificate-expires m1"), "{report:?}");
@@ -151,8 +151,8 @@ fn certificate_blocks_rolling_restart_only_if_expired_and_in_use() {
             format!("etched_certificate_expiry_timestamp_seconds{{port=\"{port}\"}} {time}");
         let mut list = list("m", &[1, 2, 3]);
         match secure_url {
-            "peer" => list.members[0].peer_ur_ls.push("https://m1:3".to_owned()),
-            _ => list.members[2].client_ur_ls.push("https://m3:3".to_owned()),
+            "peer" => list.members[0].peer_urls.push("https://m1:3".to_owned()),
+            _ => list.members[2].client_urls.push("https://m3:3".to_owned()),
         }
         let probes = vec![serving(1, ""), serving(2, ""), serving(3, &metric)];
         let report = diagnose(&Cluster::new(Some(&list), probes));
@@ -206,7 +206,7 @@ fn cluster_id_mismatch_replaces_the_finding_about_another_cluster() {
 #[test]
 fn shared_client_url_produces_note() {
     let mut list = list("m", &[1, 2, 3]);
-    list.members[2].client_ur_ls = vec!["http://m1:1".to_owned()];
+    list.members[2].client_urls = vec!["http://m1:1".to_owned()];
     let report = diagnose(&Cluster::new(Some(&list), [1, 2, 3].map(|id| serving(id, "")).into()));
     assert_eq!(notes(&report), ["client-url-shared"]);
     assert_eq!(report.notes[0].evidence, "m1, m3 advertise http://m1:1.");

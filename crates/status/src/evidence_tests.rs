@@ -126,8 +126,8 @@ fn starting_the_service_is_suggested_only_on_a_host_without_other_members() {
     ] {
         let mut list = list("m", &[1, 2, 3]);
         let url = format!("http://{host}:1");
-        list.members[2].peer_ur_ls = vec![format!("http://{host}:2")];
-        list.members[2].client_ur_ls = vec![url.clone()];
+        list.members[2].peer_urls = vec![format!("http://{host}:2")];
+        list.members[2].client_urls = vec![url.clone()];
         let probes = vec![
             serving(1, refused_metric),
             serving(2, refused_metric),
@@ -163,7 +163,7 @@ fn suggested_start_command_uses_the_enabled_unit() {
 #[test]
 fn starting_the_service_is_not_suggested_for_a_member_that_never_joined() {
     let mut list = list("m", &[1, 2, 4]);
-    list.members[2].client_ur_ls.clear();
+    list.members[2].client_urls.clear();
     let report = diagnose(&Cluster::new(Some(&list), vec![serving(1, ""), serving(2, "")]));
     assert_eq!(finding_ids(&report), "member-not-started m4");
     assert!(report.findings[0].evidence.contains("http://m4:2"));

@@ -202,6 +202,6 @@ fn missing_endpoints(list: &pb::MemberListResponse, probes: &[Probe]) -> Vec<End
         probes.iter().any(|probe| is_this_member(probe) && !probe.is_balanced && !probe.is_proxy())
     };
     let missing = list.members.iter().filter(|member| !is_found(member.id));
-    let urls = missing.flat_map(|member| &member.client_ur_ls).take(PROBERS_MAX);
+    let urls = missing.flat_map(|member| &member.client_urls).take(PROBERS_MAX);
     urls.map(|url| Endpoint::parse(url, false)).collect()
 }

@@ -114,7 +114,7 @@ impl<'c> State<'c> {
             // A forwarded port with no server behind it also aborts the handshake.
             (Some(Failure::Tls(_)), _) if !has_exited && has_tls_options => Self::TlsFails,
             _ if is_receiving_snapshot(cluster, member) => Self::CatchingUp,
-            _ if cluster.is_listed && member.listed.client_ur_ls.is_empty() => {
+            _ if cluster.is_listed && member.listed.client_urls.is_empty() => {
                 if is_heard {
                     Self::CatchingUp
                 } else {

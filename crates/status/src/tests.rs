@@ -44,8 +44,8 @@ pub(crate) fn list(name: &str, ids: &[u64]) -> pb::MemberListResponse {
     let member = |id: u64| pb::Member {
         id,
         name: format!("{name}{id}"),
-        client_ur_ls: vec![format!("http://m{id}:1")],
-        peer_ur_ls: vec![format!("http://m{id}:2")],
+        client_urls: vec![format!("http://m{id}:1")],
+        peer_urls: vec![format!("http://m{id}:2")],
         ..Default::default()
     };
     pb::MemberListResponse { header: None, members: ids.iter().copied().map(member).collect() }

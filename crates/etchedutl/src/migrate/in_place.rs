@@ -5,8 +5,8 @@ use std::path::Path;
 
 use etched_cli::cobra::ParsedArguments;
 use etched_cli::flags;
-use etched_datadir::in_place::{InPlaceOutcome, convert};
 use etched_datadir::etcd_release::Release;
+use etched_datadir::in_place::{InPlaceOutcome, convert};
 use serde_json::json;
 
 use super::settings;

@@ -822,10 +822,10 @@ pub struct Member {
     pub name: ::prost::alloc::string::String,
     /// Where its peers reach it.
     #[prost(string, repeated, tag = "3")]
-    pub peer_ur_ls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Where clients reach it; none = it has not started yet.
     #[prost(string, repeated, tag = "4")]
-    pub client_ur_ls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    pub client_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// It receives the log and does not vote.
     #[prost(bool, tag = "5")]
     pub is_learner: bool,
@@ -835,7 +835,7 @@ pub struct Member {
 pub struct MemberAddRequest {
     /// One or more: scheme, host and port, no path, not in use by another member.
     #[prost(string, repeated, tag = "1")]
-    pub peer_ur_ls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// As a learner.
     #[prost(bool, tag = "2")]
     pub is_learner: bool,
@@ -878,7 +878,7 @@ pub struct MemberUpdateRequest {
     pub id: u64,
     /// Replace the old ones; the same rules as for a new member.
     #[prost(string, repeated, tag = "2")]
-    pub peer_ur_ls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The URLs are changed.
 #[derive(Clone, PartialEq, ::prost::Message)]

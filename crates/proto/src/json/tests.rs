@@ -134,10 +134,8 @@ fn repeated_fields_reject_null_elements() {
     let member = |text: &str| to_wire("etcdserverpb.MemberAddRequest", text);
     let wire = member(r#"{"peerURLs":["http://a","b\n"],"isLearner":true}"#)
         .expect("only one field of the oneof is set");
-    let expected = pb::MemberAddRequest {
-        peer_ur_ls: vec!["http://a".into(), "b\n".into()],
-        is_learner: true,
-    };
+    let expected =
+        pb::MemberAddRequest { peer_urls: vec!["http://a".into(), "b\n".into()], is_learner: true };
     assert_eq!(pb::MemberAddRequest::decode(&*wire), Ok(expected));
     let refused = "proto: (line 1:14): invalid value for string field peerURLs: null";
     assert_eq!(member(r#"{"peerURLs":[null]}"#), Err(refused.to_owned()));

@@ -60,7 +60,7 @@ pub(super) async fn list(proxy: &Proxy, headers: &HeaderMap) -> Bytes {
 }
 
 fn member(name: String, url: String) -> Member {
-    Member { name, client_ur_ls: vec![url], ..Default::default() }
+    Member { name, client_urls: vec![url], ..Default::default() }
 }
 
 fn host_name() -> String {
@@ -152,7 +152,7 @@ async fn client_urls(proxy: &Proxy) -> Result<Vec<String>, Status> {
     let response = proxy.unary(Method::MemberList, &default_headers(), &request).await?;
     let members = decode::<MemberListResponse>(&response)?.members.into_iter();
     let members = members.filter(|member| !member.name.is_empty() && !member.is_learner);
-    Ok(members.flat_map(|member| member.client_ur_ls).collect())
+    Ok(members.flat_map(|member| member.client_urls).collect())
 }
 
 /// Registers this proxy, and renews its lease until the lease is lost.

@@ -156,9 +156,9 @@ fn uses_tls(facts: &Facts<'_>, member: &Member, port: &str) -> bool {
                 .cluster
                 .members
                 .iter()
-                .flat_map(|other| &other.listed.peer_ur_ls)
+                .flat_map(|other| &other.listed.peer_urls)
                 .any(is_secure),
-            _ => member.probe.is_secure() || member.listed.client_ur_ls.iter().any(is_secure),
+            _ => member.probe.is_secure() || member.listed.client_urls.iter().any(is_secure),
         }
 }
 

@@ -105,7 +105,7 @@ enum Machine<'m> {
 
 impl<'m> Machine<'m> {
     fn of(member: &'m Member) -> Self {
-        let peer_urls = member.listed.peer_ur_ls.iter().map(String::as_str);
+        let peer_urls = member.listed.peer_urls.iter().map(String::as_str);
         Self::at(peer_urls.chain([&*member.probe.url]))
     }
 

@@ -135,7 +135,7 @@ fn explain(
 }
 
 fn network_advice(facts: &Facts<'_>, member: &Member, peer: Option<&str>) -> String {
-    let urls = printable(&member.listed.peer_ur_ls.join(", "));
+    let urls = printable(&member.listed.peer_urls.join(", "));
     let peer_urls = if urls.is_empty() { "its peer URL" } else { &urls };
     let faults = facts.cluster.faults_towards(member.id());
     let is_explained_by = |setting| {

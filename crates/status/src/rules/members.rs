@@ -127,7 +127,7 @@ fn absent(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Finding {
     };
     let address = match state {
         State::NotStarted => {
-            format!("Its peer URL is {}.", printable(&member.listed.peer_ur_ls.join(", ")))
+            format!("Its peer URL is {}.", printable(&member.listed.peer_urls.join(", ")))
         }
         _ => member.probe.no_response_reason(),
     };
@@ -273,7 +273,7 @@ pub(super) fn shared_url(facts: &Facts<'_>) -> Vec<Finding> {
     let members = &facts.cluster.members;
     let shared = |url: &String| {
         let users: Vec<_> =
-            members.iter().filter(|member| member.listed.client_ur_ls.contains(url)).collect();
+            members.iter().filter(|member| member.listed.client_urls.contains(url)).collect();
         (users.len() > 1).then(|| {
             Finding::new(Condition::ClientUrlShared, "Several members advertise the same client URL.")
                 .evidence(format!("{} advertise {}.", names(&users), printable(url)))
@@ -286,7 +286,7 @@ pub(super) fn shared_url(facts: &Facts<'_>) -> Vec<Finding> {
     };
     members
         .iter()
-        .flat_map(|member| &member.listed.client_ur_ls)
+        .flat_map(|member| &member.listed.client_urls)
         .find_map(shared)
         .into_iter()
         .collect()

@@ -121,10 +121,8 @@ fn no_progress(facts: &Facts<'_>) -> Option<Finding> {
 /// tunnel, a member's client URL can lead to any server.
 fn shares_peer_url(facts: &Facts<'_>, probe: &Probe) -> bool {
     let mut urls =
-        probe.list.iter().flat_map(|list| &list.members).flat_map(|member| &member.peer_ur_ls);
-    urls.any(|url| {
-        facts.cluster.members.iter().any(|member| member.listed.peer_ur_ls.contains(url))
-    })
+        probe.list.iter().flat_map(|list| &list.members).flat_map(|member| &member.peer_urls);
+    urls.any(|url| facts.cluster.members.iter().any(|member| member.listed.peer_urls.contains(url)))
 }
 
 /// Reports endpoints that belong to different clusters. URLs are compared as well as IDs, because standalone members
@@ -147,7 +145,7 @@ fn separate_clusters(facts: &Facts<'_>) -> Option<Finding> {
         id != first_id || list.len() == 1 && first.len() == 1 && list != first
     });
     let evidence = lists.iter().map(|(url, id, list)| {
-        let urls: Vec<_> = list.iter().flat_map(|member| member.client_ur_ls.clone()).collect();
+        let urls: Vec<_> = list.iter().flat_map(|member| member.client_urls.clone()).collect();
         format!("{url} is in cluster {id:x}, which consists of {}.", printable(&urls.join(", ")))
     });
     (lists_differ || is_split).then(|| {

@@ -42,7 +42,7 @@ impl Cluster for ClusterService {
         request: Request<pb::MemberAddRequest>,
     ) -> Reply<pb::MemberAddResponse> {
         let request = request.into_inner();
-        let urls = peer_urls(&request.peer_ur_ls).ok_or(Error::MemberBadUrls)?;
+        let urls = peer_urls(&request.peer_urls).ok_or(Error::MemberBadUrls)?;
         self.member.authorizer.authorize(&self.credentials, Action::Admin)?;
         // Check first, so that a missing quorum is reported immediately with its reason.
         member_changes::check_add(&self.member, request.is_learner)?;
@@ -74,8 +74,8 @@ impl Cluster for ClusterService {
         let request = request.into_inner();
         self.member.authorizer.authorize_linearizable(&self.credentials, Action::Admin).await?;
         // etcd does not check the URLs here, and its other members crash on invalid ones.
-        peer_urls(&request.peer_ur_ls).ok_or(Error::MemberBadUrls)?;
-        let members = member_changes::update(&self.member, request.id, request.peer_ur_ls).await?;
+        peer_urls(&request.peer_urls).ok_or(Error::MemberBadUrls)?;
+        let members = member_changes::update(&self.member, request.id, request.peer_urls).await?;
         let members = protos(&members);
         Ok(pb::MemberUpdateResponse { header: Some(self.member.raft.header(0)), members }.into())
     }

@@ -58,7 +58,7 @@ pub(super) async fn handle(state: &MemberState, request: JoinRequest) -> Result<
         member_changes::remove_with_context(state, old.id, context.into()).await?;
         audit(state, "MemberRemove", &pb::MemberRemoveRequest { id: old.id }, &());
     }
-    let add = pb::MemberAddRequest { peer_ur_ls: urls.clone(), is_learner: true };
+    let add = pb::MemberAddRequest { peer_urls: urls.clone(), is_learner: true };
     let (added, members) = member_changes::add(state, urls, true).await?;
     let member = Some(pb::Member { id: added.id, ..pb::Member::default() });
     audit(state, "MemberAdd", &add, &pb::MemberAddResponse { member, ..Default::default() });

@@ -314,11 +314,11 @@ impl Evidence<'_> {
         let Self { attempt, client, .. } = self;
         let world = &client.world;
         let (id, urls) = if attempt.is(&rpc::ADD_MEMBER) {
-            (None, attempt.decode::<pb::MemberAddRequest>().peer_ur_ls)
+            (None, attempt.decode::<pb::MemberAddRequest>().peer_urls)
         } else if attempt.rpc.changes_members() {
             // The other requests begin with the same field.
-            let pb::MemberUpdateRequest { id, peer_ur_ls } = attempt.decode();
-            (Some(id), peer_ur_ls)
+            let pb::MemberUpdateRequest { id, peer_urls } = attempt.decode();
+            (Some(id), peer_urls)
         } else {
             (None, Vec::new())
         };

@@ -356,7 +356,7 @@ impl Site {
         self.stop(&[index]).await;
         let is_learner = self.rng.chance(50);
         self.log(format_args!("add m{index}; as a learner: {is_learner}"));
-        let request = pb::MemberAddRequest { peer_ur_ls: initial(index).peer_urls, is_learner };
+        let request = pb::MemberAddRequest { peer_urls: initial(index).peer_urls, is_learner };
         let (id, listed) = self
             .repeat(via, "add a member", async |member| {
                 drop(member);

@@ -41,7 +41,7 @@ pub(super) async fn add_learner(world: &Rc<World>, rng: &mut Rng) {
     let promoted = client.call::<()>(&rpc::PROMOTE_MEMBER, &pb::MemberPromoteRequest { id }).await;
     assert!(promoted.is_err(), "a learner that has never started is promoted");
     if rng.chance(50) {
-        let request = pb::MemberUpdateRequest { id, peer_ur_ls: vec![LEARNER_URLS[1].into()] };
+        let request = pb::MemberUpdateRequest { id, peer_urls: vec![LEARNER_URLS[1].into()] };
         let _ = client.call::<()>(&rpc::UPDATE_MEMBER, &request).await;
     }
     if rng.chance(70) {
@@ -89,19 +89,19 @@ pub(in super::super) async fn replace(world: &Rc<World>, machine: &Machine, rng:
     loop {
         let members = list(client).await;
         let initial = |member: &pb::Member| InitialMember {
-            name: if member.peer_ur_ls == [url.as_str()] {
+            name: if member.peer_urls == [url.as_str()] {
                 initial(machine.number).name
             } else {
                 format!("{:x}", member.id)
             },
-            peer_urls: member.peer_ur_ls.clone(),
+            peer_urls: member.peer_urls.clone(),
         };
         machine.config.borrow_mut().initial_cluster = members.iter().map(initial).collect();
         machine.config.borrow_mut().initial_cluster_state = ClusterState::Existing;
         machine.membership.set(Membership::Joining);
         let added = members
             .iter()
-            .find(|member| member.peer_ur_ls == [url.as_str()])
+            .find(|member| member.peer_urls == [url.as_str()])
             .expect("the added member is listed");
         if added.is_learner {
             promote(client, added.id, rng).await;
@@ -133,7 +133,7 @@ async fn remove(client: &Client, url: &str) {
 }
 
 async fn find(client: &Client, url: &str) -> Option<u64> {
-    list(client).await.iter().find(|member| member.peer_ur_ls == [url]).map(|member| member.id)
+    list(client).await.iter().find(|member| member.peer_urls == [url]).map(|member| member.id)
 }
 
 /// Retries until there is a quorum.
@@ -149,7 +149,7 @@ async fn list(client: &Client) -> Vec<pb::Member> {
 
 /// Returns the id of the new member. A first attempt may have a typo.
 async fn add(client: &Client, url: &str, is_learner: bool, rng: &mut Rng) -> Option<u64> {
-    let request = |url: &str| pb::MemberAddRequest { peer_ur_ls: vec![url.into()], is_learner };
+    let request = |url: &str| pb::MemberAddRequest { peer_urls: vec![url.into()], is_learner };
     if rng.chance(50) {
         let typo = rng.pick(&INVALID_URLS);
         let result = client.call::<()>(&rpc::ADD_MEMBER, &request(typo)).await;
@@ -176,7 +176,7 @@ async fn make_mistakes(client: &Client, id: u64, rng: &mut Rng) {
     let stays_taken = !client.world.settings.faults.contains(&Fault::Replace);
     let taken = &rng.one_of(&client.world.machines).peer_url;
     let url = if stays_taken && rng.chance(30) { taken } else { rng.pick(&INVALID_URLS) };
-    let request = pb::MemberUpdateRequest { id, peer_ur_ls: vec![url.into()] };
+    let request = pb::MemberUpdateRequest { id, peer_urls: vec![url.into()] };
     let result = client.call::<()>(&rpc::UPDATE_MEMBER, &request).await;
     assert!(result.is_err(), "a member gets a URL that is invalid or taken: {url}");
 }
