@@ -24,7 +24,6 @@ mod encode;
 mod journal;
 mod output;
 mod rotate;
-mod sample;
 mod subscriber;
 mod writer;
 

@@ -1,6 +1,8 @@
 //! The `tracing` subscriber that writes the lines.
 
-use std::time::Instant;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use tracing::level_filters::LevelFilter;
@@ -10,7 +12,6 @@ use tracing::{Event, Metadata, Subscriber};
 use super::encode::{self, Summary};
 use super::output::{Output, OutputError, Sink};
 use super::rotate::Rotation;
-use super::sample::Sampler;
 use super::writer::{Line, Writer};
 use super::{Format, Level};
 
@@ -109,4 +110,65 @@ impl Subscriber for LogSubscriber {
     fn enter(&self, _: &Id) {}
 
     fn exit(&self, _: &Id) {}
+}
+
+/// In each second, the first `SAMPLE_INITIAL` lines with the same level and message are written. After that, one
+/// in every `SAMPLE_THEREAFTER` such lines is written.
+const SAMPLE_INITIAL: u64 = 100;
+const SAMPLE_THEREAFTER: u64 = 100;
+const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
+
+/// Number of counters per level. Messages that hash to the same slot are counted together, which matters only in a
+/// flood.
+const SAMPLE_SLOTS: usize = 512;
+
+/// Drops some lines when the same message repeats often. As in zap, concurrent calls can make a count slightly
+/// inaccurate.
+struct Sampler {
+    slots: Vec<Slot>,
+}
+
+#[derive(Default)]
+struct Slot {
+    /// When the current sampling period ends, in nanoseconds since the subscriber started.
+    expires_at: AtomicU64,
+    count: AtomicU64,
+}
+
+impl Sampler {
+    fn new() -> Self {
+        let slots = std::iter::repeat_with(Slot::default);
+        Self { slots: slots.take(SAMPLE_SLOTS * 6).collect() }
+    }
+
+    /// Returns whether a line should be written. `now` is the time since the subscriber started.
+    fn should_log(&self, level: Level, message: &str, now: Duration) -> bool {
+        let hash =
+            BuildHasherDefault::<DefaultHasher>::new().hash_one(message) as usize % SAMPLE_SLOTS;
+        let slot = &self.slots[level as usize * SAMPLE_SLOTS + hash];
+        let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+        if slot.expires_at.load(Ordering::Relaxed) <= nanos(now) {
+            slot.expires_at.store(nanos(now + SAMPLE_PERIOD), Ordering::Relaxed);
+            slot.count.store(1, Ordering::Relaxed);
+            return true;
+        }
+        let count = slot.count.fetch_add(1, Ordering::Relaxed) + 1;
+        count <= SAMPLE_INITIAL || (count - SAMPLE_INITIAL).is_multiple_of(SAMPLE_THEREAFTER)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeated_messages_are_sampled_per_second() {
+        let sampler = Sampler::new();
+        let admitted =
+            |now| (0..1000).filter(|_| sampler.should_log(Level::Info, "again", now)).count();
+        assert_eq!(admitted(Duration::from_millis(5)), 100 + 9);
+        assert_eq!(admitted(Duration::from_millis(1004)), 10, "still the same second");
+        assert_eq!(admitted(Duration::from_millis(1005)), 100 + 9);
+        assert!(sampler.should_log(Level::Warn, "again", Duration::from_millis(6)));
+    }
 }

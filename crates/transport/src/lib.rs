@@ -41,7 +41,6 @@ mod request_body;
 mod resolver;
 mod routes;
 mod snapshot;
-mod status;
 mod stream_reader;
 mod stream_writer;
 mod tcp;

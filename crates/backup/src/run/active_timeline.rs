@@ -1,12 +1,13 @@
 //! The state of the timeline that is being written.
 
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use etched_mvcc::Revision;
-use tokio::time::Instant;
+use futures_util::StreamExt as _;
+use tokio::time::{Instant, timeout};
 
 use super::bases::BaseScheduler;
-use super::leases::LeaseTtlCache;
 use super::small_pieces::SmallPieces;
 use crate::check::WriterPosition;
 use crate::error::Error;
@@ -262,5 +263,46 @@ impl ActiveTimeline {
             self.state = state;
         }
         Ok(())
+    }
+}
+
+/// Maximum time by which TTL lookups may delay the storing of changes.
+const TTL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long TTLs are cached. They must expire, because a client may revoke a lease and grant another with the same ID.
+const CACHE_TTL: Duration = Duration::from_secs(30);
+
+/// Looks up and caches the granted TTLs of leases, which a watch does not report.
+#[derive(Default)]
+struct LeaseTtlCache {
+    ttls: HashMap<i64, i64>,
+    known_since: Option<Instant>,
+    /// Leases of stored changes whose TTL lookup got no response. A later piece must include their TTLs.
+    pending: BTreeSet<i64>,
+}
+
+impl LeaseTtlCache {
+    /// Looks up the TTLs of the leases in the buffered changes, and adds them to `writer`.
+    async fn add(&mut self, writer: &mut Writer, session: &Session) {
+        if self.known_since.is_none_or(|since| since.elapsed() > CACHE_TTL) {
+            self.ttls.clear();
+            self.known_since = Some(Instant::now());
+        }
+        let mut requested = std::mem::take(&mut self.pending);
+        requested.extend(writer.unknown_leases());
+        let unknown: Vec<i64> =
+            requested.iter().copied().filter(|id| !self.ttls.contains_key(id)).collect();
+        let mut responses = session.granted_ttls(unknown);
+        let collect_ttls = async {
+            while let Some((id, ttl)) = responses.next().await {
+                self.ttls.extend(ttl.ok().map(|ttl| (id, ttl)));
+            }
+        };
+        let _ = timeout(TTL_LOOKUP_TIMEOUT, collect_ttls).await;
+        for id in requested {
+            match self.ttls.get(&id) {
+                Some(&ttl) => writer.add_lease(id, ttl),
+                None => drop(self.pending.insert(id)),
+            }
+        }
     }
 }

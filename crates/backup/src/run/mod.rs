@@ -34,7 +34,6 @@ use crate::repository::Repository;
 
 mod active_timeline;
 mod bases;
-mod leases;
 mod metrics;
 mod open;
 mod origin;

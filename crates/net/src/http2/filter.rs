@@ -3,7 +3,7 @@
 //! ```text
 //! socket ──> frames ──┬─ unchanged ───────────────────────────────────────────> h2
 //!                     ├─ empty DATA frame ──> dropped
-//!                     ├─ small DATA frame on an unread stream ──> dropped, see `abandoned`
+//!                     ├─ small DATA frame on an unread stream ──> dropped, see `windows`
 //!                     ├─ acknowledgement of the filter's own SETTINGS ──> dropped, see `wide_windows`
 //!                     ├─ bandwidth probe ping ──> deferred, see `bdp_ping`
 //!                     └─ headers ──> decoded ───┬─ acceptable to h2: unchanged ─> h2

@@ -13,7 +13,6 @@
 //! limits the request data that is buffered for a service. The window that the client grants limits the response data
 //! that is buffered for the client.
 
-mod abandoned;
 #[cfg(test)]
 mod abandoned_tests;
 mod bdp_ping;
