@@ -101,7 +101,7 @@ impl Fields {
         self.add("data-dir", text(&config.data_dir));
         self.add("wal-dir", &wal_dir);
         self.add("wal-dir-dedicated", &wal_dir);
-        self.add("member-dir", text(&config.data_dir.join("member")));
+        self.add("member-dir", text(&config.paths().member));
         self.flags(values, ["force-new-cluster"]);
         self.add("heartbeat-interval", format_go_duration(config.heartbeat_interval));
         // Raft counts the timeout in whole heartbeat intervals.

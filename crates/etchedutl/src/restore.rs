@@ -9,6 +9,7 @@ use etched_datadir::error::RestoreError;
 use etched_datadir::etcd_release::Release;
 use etched_datadir::export::{ExportError, restore_for};
 use etched_datadir::offline::Offline;
+use etched_datadir::paths::Paths;
 use etched_datadir::restore::Restore;
 use etched_recover::check_complete;
 
@@ -172,13 +173,12 @@ pub(crate) fn export_message(error: &ExportError) -> String {
 
 /// Prints a log line with the same fields as etcdutl, omitting those that do not apply to etched.
 fn log(message: &str, plan: &Restore) {
-    let snap = plan.data_dir.join("member").join("snap");
-    let wal = plan.wal_dir.clone().unwrap_or_else(|| plan.data_dir.join("member").join("wal"));
-    let fields = [
+    let paths = Paths::below(&plan.data_dir, plan.wal_dir.clone());
+    let fields: [(&str, &Path); 4] = [
         ("path", &plan.snapshot),
-        ("wal-dir", &wal),
+        ("wal-dir", &paths.wal),
         ("data-dir", &plan.data_dir),
-        ("snap-dir", &snap),
+        ("snap-dir", paths.snap()),
     ];
     let fields = fields.map(|(name, path)| {
         format!("{name:?}: {}", serde_json::Value::from(path.to_string_lossy()))

@@ -50,7 +50,7 @@ pub(crate) fn warn_of_limits(config: &Config) {
 
 /// Warns about directories that other users may read, as etcd does.
 pub(crate) fn warn_of_permissions(config: &Config) {
-    for dir in [config.data_dir.clone(), config.data_dir.join("member")] {
+    for dir in [config.data_dir.clone(), config.paths().member] {
         let Ok(metadata) = std::fs::metadata(&dir) else { continue };
         let mode = metadata.permissions().mode() & 0o777;
         if metadata.is_dir() && mode != 0o700 {

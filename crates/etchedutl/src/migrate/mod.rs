@@ -25,6 +25,7 @@ use etched_config::review::Directory;
 use etched_datadir::etcd_release::Release;
 use etched_datadir::export::{Export, Exported, export_for};
 use etched_datadir::offline::{Offline, free_beside, store_file};
+use etched_datadir::paths::Paths;
 use etched_datadir::progress::Progress;
 use etched_datadir::takeover::{EtcdDirectory, check as check_take_over};
 
@@ -290,7 +291,7 @@ fn review_start(args: &ParsedArguments) -> Result<Vec<String>, Failure> {
         caveats.push("settings and certificates were not checked: add --settings".to_owned());
         return Ok(caveats);
     };
-    let wal_dir = directory.wal_dir.unwrap_or_else(|| directory.data_dir.join("member/wal"));
+    let wal_dir = Paths::below(&directory.data_dir, directory.wal_dir).wal;
     for (configured, checked) in [(member.data_dir, directory.data_dir), (member.wal_dir, wal_dir)]
     {
         let other = configured.filter(|configured| {
