@@ -4,6 +4,7 @@
 //! None of these settings prevents startup, because each may be intentional.
 
 use etched_proto::MemberId;
+use etched_proto::url::UrlParts;
 
 use crate::state::cluster::SharedCluster;
 use crate::state::config::{Config, Listen};
@@ -57,9 +58,8 @@ pub fn unserved_peer_urls(member: &MemberState) -> Option<Vec<String>> {
 
 fn listens_only_on_loopback(listeners: &[Listen], urls: &[String]) -> bool {
     let is_remote = |url: &String| {
-        url.split_once("://").is_some_and(|(scheme, address)| {
-            scheme.starts_with("http") && !Listen::plain(address).is_loopback()
-        })
+        let UrlParts { scheme, address, .. } = UrlParts::split(url);
+        scheme.starts_with("http") && !Listen::plain(address).is_loopback()
     };
     !listeners.is_empty() && listeners.iter().all(Listen::is_loopback) && urls.iter().all(is_remote)
 }
