@@ -6,7 +6,9 @@ use std::sync::Arc;
 use tonic::{Code, Status};
 
 /// etcd's error messages for a token problem that a new login fixes.
-const INVALID_TOKEN: [&str; 3] = ["revision of auth store is old", NO_USER, "invalid auth token"];
+const INVALID_TOKEN: [&str; 3] = ["revision of auth store is old", NO_USER, UNKNOWN_TOKEN];
+/// Suffix of etcd's error for a token that has expired, or that the member cannot verify.
+const UNKNOWN_TOKEN: &str = "invalid auth token";
 /// Suffix of etcd's error for an unauthenticated client.
 const NO_USER: &str = "user name is empty";
 /// Suffix of etcd's error for a missing permission.
@@ -71,6 +73,11 @@ impl Error {
     /// Whether the request failed because the cluster requires authentication and no user was specified.
     pub fn needs_user(&self) -> bool {
         matches!(self, Self::Unauthenticated(message) if message.ends_with(NO_USER))
+    }
+
+    /// Whether the member does not recognise the request's token.
+    pub fn is_unknown_token(&self) -> bool {
+        matches!(self, Self::Unauthenticated(message) if message.ends_with(UNKNOWN_TOKEN))
     }
 }
 

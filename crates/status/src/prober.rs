@@ -30,7 +30,6 @@ const SPARSE_SCRAPE_INTERVAL: Duration = Duration::from_millis(1100);
 /// How long a sparse prober waits for a linearizable member list before it asks for the local one.
 const LOCAL_LIST_DELAY: Duration = Duration::from_millis(400);
 const RETRY_INTERVAL: Duration = Duration::from_millis(400);
-const INVALID_TOKEN: &str = "invalid auth token";
 const NEEDS_USER: &str = "the cluster requires authentication. Specify --user, or --cert and --key";
 
 /// How often a prober sends requests.
@@ -191,8 +190,9 @@ impl Prober {
                     return Ok(());
                 }
             };
+            let refused_login = fresh.filter(|_| error.is_unknown_token());
             let error = printable(&error.to_string());
-            let refusal = fresh.filter(|_| error.contains(INVALID_TOKEN)).map(|login| {
+            let refusal = refused_login.map(|login| {
                 let issuer = printable(&login.endpoint.to_string());
                 format!(
                     "A token that {issuer} has just issued is rejected by this member: {error}."
