@@ -3,9 +3,9 @@
 //!
 //! `compat-tests/ctl/testdata/conditions.txt` maps each log warning and each alert to these conditions.
 
-mod wait_reason;
+mod reasons;
 
-pub use wait_reason::WaitReason;
+pub use reasons::{Impairment, WaitReason};
 
 /// The gauge that is 1 while a condition holds. Its labels are `condition` and `severity`.
 pub const METRIC: &str = "etched_condition";

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use etched_conditions::Impairment;
 use etched_proto::etcdserverpb as pb;
 use etched_tls::Expiry;
 
@@ -184,6 +185,12 @@ impl Probe {
     pub(crate) fn phase(&self) -> (&str, &str) {
         let sample = self.positive("etched_member_state").next();
         sample.map(|sample| (sample.label("state"), sample.label("reason"))).unwrap_or_default()
+    }
+
+    /// The reason why the member reports itself as impaired, if this release knows that reason.
+    pub(crate) fn impairment(&self) -> Option<Impairment> {
+        let (phase, reason) = self.phase();
+        Impairment::from_name(reason).filter(|_| phase == "impaired")
     }
 
     /// Whether the probe is still waiting for its first status, its first linearizable read or its second metrics

@@ -1,6 +1,6 @@
 //! Determines a member's state from its responses, falling back to what the other members report about it.
 
-use etched_conditions::WaitReason;
+use etched_conditions::{Impairment, WaitReason};
 
 use crate::cluster::{Cluster, LinkFault, Member};
 use crate::probe::{Failure, HANG};
@@ -43,8 +43,9 @@ impl<'c> State<'c> {
 
     fn from_responses(cluster: &Cluster, member: &Member) -> Self {
         let probe = &member.probe;
-        let (phase, reason) = probe.phase();
-        let reason = Some(reason).filter(|_| phase == "impaired");
+        let (phase, _) = probe.phase();
+        let is_impaired = phase == "impaired";
+        let impairment = probe.impairment();
         let is_stuck = probe.span() >= HANG && probe.has_stuck_proposals();
         let earlier = cluster.responding().filter_map(|other| other.probe.first_applied).max();
         // A successful read is better evidence than indexes, which were sampled at different times.
@@ -61,16 +62,16 @@ impl<'c> State<'c> {
             || matches!(phase, "starting" | "catching_up")
         {
             Self::CatchingUp
-        } else if is_cut_off && !probe.reads.succeed() || reason == Some("cut_off") {
+        } else if is_cut_off && !probe.reads.succeed() || impairment == Some(Impairment::CutOff) {
             Self::CutOff
         } else if is_behind && probe.applied() > probe.first_applied
-            || matches!(reason, Some("unpublished" | "recovering"))
+            || matches!(impairment, Some(Impairment::Unpublished | Impairment::Recovering))
         {
             Self::CatchingUp
         } else if probe.reads.fail()
             || is_stuck
             || is_behind && probe.age >= HANG
-            || reason.is_some_and(|reason| reason != "no_leader")
+            || is_impaired && impairment != Some(Impairment::NoLeader)
         {
             Self::Stalled
         } else if probe.reads.succeed()

@@ -10,7 +10,7 @@
 
 use std::fmt;
 
-pub use etched_conditions::WaitReason;
+pub use etched_conditions::{Impairment, WaitReason};
 use etched_exposition::Family;
 
 use crate::repair::evidence::damage::DamageKind;
@@ -33,27 +33,6 @@ pub enum Phase {
         reason: StopReason,
         is_published: bool,
     },
-}
-
-/// The reasons why a running member cannot serve all calls, in order of decreasing severity.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Impairment {
-    /// The member has not reached a quorum since it started.
-    Unpublished,
-    /// There has been no leader for several election timeouts.
-    NoLeader,
-    /// Log entries are pending, and none has been applied for a request timeout.
-    Stalled,
-    /// There has been no leader for longer than an election usually takes.
-    Electing,
-    /// A leader is known, but it does not return a read index.
-    CutOff,
-    /// Committed entries are pending, and none has been applied for an election timeout.
-    Behind,
-    /// `Electing`, `CutOff` or `Behind` has ended, but the member has not caught up with a read index since.
-    Recovering,
-    /// A defragmentation is running. Set only with the `StopGRPCServiceOnDefrag` gate.
-    Defragmenting,
 }
 
 /// A set of impairments.
@@ -201,33 +180,6 @@ impl Phase {
 impl fmt::Display for Phase {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "this member {}", self.describe().2)
-    }
-}
-
-impl Impairment {
-    const ALL: [Self; 8] = [
-        Self::Unpublished,
-        Self::NoLeader,
-        Self::Stalled,
-        Self::Electing,
-        Self::CutOff,
-        Self::Behind,
-        Self::Recovering,
-        Self::Defragmenting,
-    ];
-
-    const fn describe(self) -> (&'static str, &'static str) {
-        match self {
-            Self::Unpublished => ("unpublished", "has had no quorum since its start"),
-            Self::NoLeader | Self::Electing => ("no_leader", "has no leader"),
-            Self::CutOff => ("cut_off", "gets no responses from its leader"),
-            Self::Behind => {
-                ("behind", "does not apply committed writes; check its disk and network")
-            }
-            Self::Stalled => ("stalled", "applies no writes; check the disks of all members"),
-            Self::Recovering => ("recovering", "catches up after an interruption"),
-            Self::Defragmenting => ("defragmenting", "is defragmenting its database"),
-        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Reports one finding for each member that is not serving. A membership change is advised only if the cluster has the
 //! quorum to commit it.
 
-use etched_conditions::WaitReason;
+use etched_conditions::{Impairment, WaitReason};
 
 use super::commands::{DISK_LOAD, on_machine};
 use super::facts::{Facts, names, sentences};
@@ -163,7 +163,9 @@ fn stalled(facts: &Facts<'_>, member: &Member) -> Finding {
         None => "Entries are pending, but the member is not applying them.".to_owned(),
     };
     let (phase, reason) = member.probe.phase();
-    if reason == "defragmenting" || member.probe.value("etcd_disk_defrag_inflight") == Some(1.0) {
+    if member.probe.impairment() == Some(Impairment::Defragmenting)
+        || member.probe.value("etcd_disk_defrag_inflight") == Some(1.0)
+    {
         return Finding::for_member(
             Condition::MemberDefragmenting,
             member,
