@@ -249,6 +249,9 @@ pub struct FillLimits {
     pub commit_rows: usize,
     /// The value for [`Options::unsynced_bytes`].
     pub sync_bytes: usize,
+    /// With [`Options::write_behind`], the file is written in batches of `sync_bytes`, and synced after this many. Small
+    /// batches save memory, but a slow disk takes much longer if each of them is synced.
+    pub batches_per_sync: usize,
     /// Maximum size of a key index that is built while the file is filled. A larger index is dropped. The limit exists
     /// because the snapshot's sender controls the size, and a member that is still serving already holds another index
     /// in memory.
@@ -262,17 +265,24 @@ impl FillLimits {
         commit_bytes: 2 << 20,
         commit_rows: 50_000,
         sync_bytes: 16 << 20,
+        batches_per_sync: 1,
         index_bytes: 256 << 20,
     };
     /// For a file that is filled beside a running member, whose memory limit must also cover these buffers. The
     /// allocator keeps freed commits for a second, so large commits cost many times their size.
-    pub const LEAN: Self =
-        Self { commit_bytes: 256 << 10, commit_rows: 2048, sync_bytes: 2 << 20, ..Self::DEFAULT };
+    pub const LEAN: Self = Self {
+        commit_bytes: 256 << 10,
+        commit_rows: 2048,
+        sync_bytes: 2 << 20,
+        batches_per_sync: 8,
+        ..Self::DEFAULT
+    };
     /// For tests.
     pub const SMALL: Self = Self {
         commit_bytes: 4 << 10,
         commit_rows: 100,
         sync_bytes: 32 << 10,
+        batches_per_sync: 1,
         index_bytes: 16 << 10,
     };
 }

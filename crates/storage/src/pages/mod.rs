@@ -106,7 +106,13 @@ impl ChecksummedBackend {
         unchanged: UnchangedPages,
     ) -> Self {
         let (inner, unsynced_max): (Arc<dyn StorageBackend>, _) = match options.write_behind {
-            true => (Arc::new(WriteBehind::new(inner, options.unsynced_bytes)), usize::MAX),
+            true => {
+                let batches_per_sync = options.fill.batches_per_sync;
+                (
+                    Arc::new(WriteBehind::new(inner, options.unsynced_bytes, batches_per_sync)),
+                    usize::MAX,
+                )
+            }
             false => (inner.into(), options.unsynced_bytes),
         };
         Self {

@@ -99,6 +99,8 @@ struct State {
     collected: Batch,
     /// The last batch written. Its buffer is reused, because allocating costs more than filling it.
     spare: Batch,
+    /// The number of batches that have been started.
+    batches: usize,
     in_flight: Option<(Arc<Batch>, JoinHandle<io::Result<()>>)>,
     /// The error of a deferred write that had already been reported as successful.
     failure: Option<(io::ErrorKind, String)>,
@@ -110,12 +112,17 @@ pub(crate) struct WriteBehind {
     file: Arc<dyn StorageBackend>,
     /// Size of a batch. At most two batches are in memory.
     batch_bytes: usize,
+    batches_per_sync: usize,
     state: RwLock<State>,
 }
 
 impl WriteBehind {
-    pub(crate) fn new(file: Box<dyn StorageBackend>, batch_bytes: usize) -> Self {
-        Self { file: file.into(), batch_bytes, state: RwLock::default() }
+    pub(crate) fn new(
+        file: Box<dyn StorageBackend>,
+        batch_bytes: usize,
+        batches_per_sync: usize,
+    ) -> Self {
+        Self { file: file.into(), batch_bytes, batches_per_sync, state: RwLock::default() }
     }
 
     /// Runs `work` unless an earlier write failed. Errors are sticky, because the unwritten blocks are no longer
@@ -136,7 +143,15 @@ impl WriteBehind {
         let batch = Arc::new(std::mem::replace(&mut state.collected, spare));
         let thread_batch = Arc::clone(&batch);
         let file = Arc::clone(&self.file);
-        let work = move || thread_batch.write_while_syncing(&*file);
+        state.batches += 1;
+        let is_sync_due = state.batches.is_multiple_of(self.batches_per_sync);
+        let work = move || {
+            if is_sync_due {
+                thread_batch.write_while_syncing(&*file)
+            } else {
+                thread_batch.write_to(&*file)
+            }
+        };
         match thread::Builder::new().name("behind".to_owned()).spawn(work) {
             Ok(thread) => state.in_flight = Some((batch, thread)),
             // If no thread can be spawned, write the batch on this thread.
@@ -297,9 +312,13 @@ mod tests {
     }
 
     fn behind(full: Full) -> (WriteBehind, WriteLog) {
+        behind_with(full, 1)
+    }
+
+    fn behind_with(full: Full, batches_per_sync: usize) -> (WriteBehind, WriteLog) {
         let log = WriteLog::default();
         let file = RecordingFile { file: InMemoryBackend::new(), log: Arc::clone(&log), full };
-        let behind = WriteBehind::new(Box::new(file), PIECE);
+        let behind = WriteBehind::new(Box::new(file), PIECE, batches_per_sync);
         behind.set_len(LENGTH).unwrap();
         log.lock().unwrap().clear();
         (behind, log)
@@ -363,6 +382,16 @@ mod tests {
         behind.sync_data().unwrap();
         let run = |first: u64, blocks| (first * BLOCK as u64, blocks * BLOCK);
         assert_eq!(*log.lock().unwrap(), [run(1, 4), run(9, 2)]);
+    }
+
+    #[test]
+    fn batches_share_a_sync() {
+        let (behind, _) = behind_with(Full::AtASync, 3);
+        let write_batch = |batch: u64| {
+            behind.write(batch * PIECE as u64, &[1; PIECE])?;
+            behind.unless_failed(wait_for_in_flight)
+        };
+        assert_eq!([0, 1, 2].map(|batch| write_batch(batch).is_err()), [false, false, true]);
     }
 
     #[test]
