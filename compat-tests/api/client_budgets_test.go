@@ -10,6 +10,7 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/gorilla/websocket"
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/authpb"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -155,4 +156,59 @@ func TestAlarmsBeyondTheLimitAreRefusedButCanBeDisarmed(t *testing.T) {
 	requireExhausted(t, change(pb.AlarmRequest_ACTIVATE, 2000), "too many alarms for the server's limit of 1024")
 	require.NoError(t, change(pb.AlarmRequest_DEACTIVATE, 1))
 	require.NoError(t, change(pb.AlarmRequest_ACTIVATE, 2000))
+}
+
+func TestConnectionFullOfUsedWatchStreamsStillWritesAndRenews(t *testing.T) {
+	server, _ := startWithMemoryLimitBy(t, InMockCgroup(t, 40<<20), 0)
+	conn, ctx := server.Dial(t), t.Context()
+	// The range is empty, so the server keeps nothing of this request.
+	invalid := CreateRequest(&pb.WatchCreateRequest{Key: []byte(strings.Repeat("z", 9000)), RangeEnd: []byte("a")})
+	var streams []pb.Watch_WatchClient
+	for {
+		stream, err := pb.NewWatchClient(conn).Watch(ctx)
+		require.NoError(t, err)
+		// Recv reports the error.
+		_ = stream.Send(CreateRequest(WatchKey("key")))
+		if _, err = stream.Recv(); err != nil {
+			require.ErrorContains(t, err, "too many requests for the server's budget")
+			break
+		}
+		streams = append(streams, stream)
+	}
+	require.Greater(t, len(streams), 2500)
+	for _, stream := range streams {
+		require.NoError(t, stream.Send(invalid))
+		response, err := stream.Recv()
+		require.NoError(t, err)
+		require.True(t, response.Canceled)
+	}
+
+	leases := pb.NewLeaseClient(conn)
+	lease, err := leases.LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: 600})
+	require.NoError(t, err)
+	renewals, err := leases.LeaseKeepAlive(ctx)
+	require.NoError(t, err)
+	require.NoError(t, renewals.Send(&pb.LeaseKeepAliveRequest{ID: lease.ID}))
+	renewed, err := renewals.Recv()
+	require.NoError(t, err)
+	require.EqualValues(t, 600, renewed.TTL)
+	_, err = pb.NewKVClient(conn).Put(ctx, &pb.PutRequest{Key: []byte("key")})
+	require.NoError(t, err)
+	event, err := streams[0].Recv()
+	require.NoError(t, err)
+	require.Len(t, event.Events, 1)
+}
+
+func TestHeartbeatsOfAWebSocketDoNotUseUpTheBudget(t *testing.T) {
+	server, _ := startWithMemoryLimitBy(t, InMockCgroup(t, 40<<20), 0)
+	socket, _, err := websocket.DefaultDialer.Dial("ws://"+server.Client+"/v3/watch", nil)
+	require.NoError(t, err)
+	defer socket.Close()
+	for range 100_000 {
+		require.NoError(t, socket.WriteMessage(websocket.PongMessage, make([]byte, 125)))
+	}
+	require.NoError(t, socket.WriteMessage(websocket.TextMessage, []byte(`{"create_request":{"key":"aw=="}}`)))
+	_, response, err := socket.ReadMessage()
+	require.NoError(t, err)
+	require.Contains(t, string(response), `"created":true`)
 }

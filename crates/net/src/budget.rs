@@ -11,6 +11,9 @@
 //! | over 7/8 | Only connections that hold less than [`LIGHT_BYTES`] get further calls. |
 //! | all | Connections are closed until a sixteenth is free, in the order of [`Rank`]. |
 //!
+//! A [brief](Span) call is judged without the lasting calls of its connection, so that a client's own watches cannot
+//! keep it from renewing a lease or releasing a lock.
+//!
 //! Nothing waits for this budget. A new connection is always accepted, so that a flood cannot keep other clients out.
 
 use std::collections::BTreeMap;
@@ -28,6 +31,9 @@ use tokio::time::Instant;
 const CONNECTION_BYTES: usize = 26 << 10;
 /// A connection that holds less than this is never refused a call.
 const LIGHT_BYTES: usize = 256 << 10;
+/// How often the bytes in a buffer count. A buffer that has grown may be half empty, and the clients that fill buffers
+/// also fill the budgets for large requests and responses.
+const BUFFER_WEIGHT: usize = 2;
 /// A connection is idle once it has had no call for this long.
 const IDLE_AFTER: Duration = Duration::from_secs(30);
 
@@ -42,19 +48,34 @@ impl From<OverBudget> for tonic::Status {
     }
 }
 
+/// How long a call holds its memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Span {
+    Brief,
+    /// The call waits for other clients, as a watch or a lock does.
+    Lasting,
+}
+
 /// The budget that the client connections of one member share.
 #[derive(Debug)]
 pub struct ConnectionBudget {
     bytes: usize,
     /// The sum of all accounts that are not closed.
     used: AtomicUsize,
+    /// The sum of the closed accounts. Their memory is freed only once their tasks have run.
+    closing: AtomicUsize,
     /// The accounts by their numbers, which increase.
     accounts: Mutex<BTreeMap<u64, Weak<AccountState>>>,
 }
 
 impl ConnectionBudget {
     pub fn new(bytes: usize) -> Arc<Self> {
-        Arc::new(Self { bytes, used: AtomicUsize::new(0), accounts: Mutex::default() })
+        Arc::new(Self {
+            bytes,
+            used: AtomicUsize::new(0),
+            closing: AtomicUsize::new(0),
+            accounts: Mutex::default(),
+        })
     }
 
     /// The bytes in use.
@@ -66,8 +87,14 @@ impl ConnectionBudget {
     pub fn open(self: &Arc<Self>, address: Option<IpAddr>) -> Account {
         let mut accounts = self.accounts.lock();
         let number = accounts.last_key_value().map_or(0, |(last, _)| last + 1);
-        let usage =
-            Usage { fixed: 0, calls: 0, buffers: 0, last_call: Instant::now(), is_closed: false };
+        let usage = Usage {
+            fixed: 0,
+            calls: 0,
+            lasting: 0,
+            buffers: 0,
+            last_call: Instant::now(),
+            is_closed: false,
+        };
         let state = Arc::new(AccountState {
             budget: Arc::clone(self),
             number,
@@ -139,6 +166,8 @@ struct Rank {
 struct Usage {
     fixed: usize,
     calls: usize,
+    /// The part of `calls` that lasting calls hold.
+    lasting: usize,
     buffers: usize,
     last_call: Instant,
     /// A closed account no longer counts, because its connection is about to be dropped.
@@ -147,7 +176,7 @@ struct Usage {
 
 impl Usage {
     const fn total(&self) -> usize {
-        self.fixed + self.calls + self.buffers
+        self.fixed + self.calls + BUFFER_WEIGHT * self.buffers
     }
 }
 
@@ -165,16 +194,23 @@ impl AccountState {
         let mut usage = self.usage.lock();
         let before = usage.total();
         change(&mut usage);
-        if usage.is_closed {
-            return;
-        }
+        let Usage { is_closed, buffers, .. } = *usage;
+        let sum = if is_closed { &self.budget.closing } else { &self.budget.used };
         let Some(growth) = usage.total().checked_sub(before) else {
-            self.budget.used.fetch_sub(before - usage.total(), Ordering::Relaxed);
+            sum.fetch_sub(before - usage.total(), Ordering::Relaxed);
             return;
         };
-        let used = self.budget.used.fetch_add(growth, Ordering::Relaxed) + growth;
+        let sum = sum.fetch_add(growth, Ordering::Relaxed) + growth;
         drop(usage);
-        if used > self.budget.bytes {
+        if is_closed || sum <= self.budget.bytes {
+            return;
+        }
+        // Hundreds of tasks may each fill a buffer before a closed connection has its turn. Only the running task can
+        // free memory at once.
+        let is_behind = self.budget.closing.load(Ordering::Relaxed) > self.budget.bytes / 16;
+        if is_behind && growth.max(buffers) >= LIGHT_BYTES {
+            self.close();
+        } else {
             self.budget.make_room(self);
         }
     }
@@ -183,14 +219,19 @@ impl AccountState {
         let mut usage = self.usage.lock();
         if !std::mem::replace(&mut usage.is_closed, true) {
             self.budget.used.fetch_sub(usage.total(), Ordering::Relaxed);
+            self.budget.closing.fetch_add(usage.total(), Ordering::Relaxed);
             self.on_close.notify_one();
         }
     }
 
-    fn admits(&self, bytes: usize) -> bool {
+    fn admits(&self, span: Span, bytes: usize) -> bool {
         let budget = self.budget.bytes;
         let used = self.budget.used() + bytes;
-        let own = || self.usage.lock().total() + bytes;
+        let own = || {
+            let usage = self.usage.lock();
+            let ignored = if span == Span::Brief { usage.lasting } else { 0 };
+            usage.total() - ignored + bytes
+        };
         // One call may need a quarter at most, because its copies are not all counted.
         bytes <= budget / 4
             && (used <= budget / 4 * 3
@@ -201,7 +242,7 @@ impl AccountState {
 
 impl Drop for AccountState {
     fn drop(&mut self) {
-        self.close();
+        self.update(|usage| usage.fixed = 0);
         self.budget.accounts.lock().remove(&self.number);
     }
 }
@@ -220,16 +261,27 @@ impl Account {
     ///
     /// # Errors
     /// The call must be refused.
-    pub fn admit(&self, bytes: usize) -> Result<Charge, OverBudget> {
-        if let Some(state) = self.0.as_ref().filter(|state| !state.admits(bytes)) {
+    pub fn admit(&self, span: Span, bytes: usize) -> Result<Charge, OverBudget> {
+        if let Some(state) = self.0.as_ref().filter(|state| !state.admits(span, bytes)) {
             return Err(OverBudget(state.budget.bytes));
         }
-        Ok(self.charge(Kind::Call, bytes))
+        Ok(self.charge(Kind::Call(span), bytes))
+    }
+
+    /// Returns an empty charge for a queue that an admitted stream keeps until it ends.
+    pub fn queue(&self) -> Charge {
+        self.charge(Kind::Call(Span::Lasting), 0)
     }
 
     /// Counts bytes that are already in memory. They cannot be refused, but they can get the connection closed.
     pub fn buffer(&self, bytes: usize) -> Charge {
         self.charge(Kind::Buffer, bytes)
+    }
+
+    /// Whether the connection is about to be dropped. A task that holds much memory for it should end now, because
+    /// many other tasks may run first.
+    pub fn is_closed(&self) -> bool {
+        self.0.as_ref().is_some_and(|state| state.usage.lock().is_closed)
     }
 
     /// Completes when the connection must be dropped. Only one task may wait for this.
@@ -255,7 +307,7 @@ impl Account {
 
 #[derive(Debug, Clone, Copy, Default)]
 enum Kind {
-    Call,
+    Call(Span),
     #[default]
     Buffer,
 }
@@ -276,8 +328,11 @@ impl Charge {
         }
         self.account.update(|usage| match self.kind {
             Kind::Buffer => usage.buffers = usage.buffers + bytes - before,
-            Kind::Call => {
+            Kind::Call(span) => {
                 usage.calls = usage.calls + bytes - before;
+                if span == Span::Lasting {
+                    usage.lasting = usage.lasting + bytes - before;
+                }
                 if usage.calls == 0 {
                     usage.last_call = Instant::now();
                 }
@@ -345,12 +400,8 @@ mod tests {
         budget.open(Some(IpAddr::from([127, 0, 0, host])))
     }
 
-    fn is_closed(account: &Account) -> bool {
-        account.0.as_ref().is_some_and(|state| state.usage.lock().is_closed)
-    }
-
     fn fill(account: &Account) -> Vec<Charge> {
-        std::iter::from_fn(|| account.admit(8 << 10).ok()).collect()
+        std::iter::from_fn(|| account.admit(Span::Lasting, 8 << 10).ok()).collect()
     }
 
     #[test]
@@ -361,21 +412,44 @@ mod tests {
         let mebibytes = calls.each_ref().map(|calls| (calls.len() + 32) / 128);
         assert_eq!(mebibytes, [48, 4, 4, 0, 0, 0]);
         assert!(calls[5].len() > 20);
-        assert!(!accounts.iter().any(is_closed));
+        assert!(!accounts.iter().any(Account::is_closed));
         drop((calls, accounts));
         assert_eq!(budget.used(), 0);
         assert!(budget.accounts.lock().is_empty());
     }
 
     #[test]
+    fn connection_full_of_lasting_calls_gets_a_few_brief_ones() {
+        let budget = ConnectionBudget::new(64 * MIB);
+        let account = open(&budget, 1);
+        let _watches = fill(&account);
+        let brief: Vec<_> =
+            std::iter::from_fn(|| account.admit(Span::Brief, 8 << 10).ok()).collect();
+        assert_eq!(brief.len().div_ceil(128), 4, "mebibytes of brief calls");
+    }
+
+    #[test]
     fn unread_buffers_close_their_own_connection() {
         let budget = ConnectionBudget::new(64 * MIB);
         let [silent, busy, quiet] = [1; 3].map(|host| open(&budget, host));
-        let _calls = busy.admit(16 * MIB).expect("the budget is empty");
-        let _unread = silent.buffer(47 * MIB);
-        assert!(!is_closed(&silent));
+        let _calls = busy.admit(Span::Brief, 16 * MIB).expect("the budget is empty");
+        let _unread = silent.buffer(23 * MIB + MIB / 2);
+        assert!(!silent.is_closed());
         let _response = quiet.buffer(MIB);
-        assert_eq!([&silent, &busy, &quiet].map(is_closed), [true, false, false]);
+        assert_eq!([&silent, &busy, &quiet].map(Account::is_closed), [true, false, false]);
+    }
+
+    #[test]
+    fn large_buffer_closes_its_own_connection_until_closed_ones_are_freed() {
+        let budget = ConnectionBudget::new(64 * MIB);
+        let [first, second, third, fourth] = [1; 4].map(|host| open(&budget, host));
+        let first_unread = first.buffer(20 * MIB);
+        let _second_unread = second.buffer(19 * MIB);
+        let third_unread = third.buffer(13 * MIB);
+        assert_eq!([&first, &second, &third].map(Account::is_closed), [true, false, true]);
+        drop((first_unread, third_unread));
+        let _fourth_unread = fourth.buffer(13 * MIB);
+        assert_eq!([&second, &fourth].map(Account::is_closed), [true, false]);
     }
 
     #[test]
@@ -386,18 +460,18 @@ mod tests {
         let other = open(&budget, 2);
         flood.extend((0..1000).map(|_| open(&budget, 1)));
         assert!(budget.used() <= 8 * MIB);
-        assert!(!is_closed(&established) && !is_closed(&other) && !is_closed(&flood[1999]));
+        assert!(!established.is_closed() && !other.is_closed() && !flood[1999].is_closed());
     }
 
     #[tokio::test(start_paused = true)]
     async fn idle_connections_make_room_for_new_ones() {
         let budget = ConnectionBudget::new(8 * MIB);
         let leaked: Vec<_> = (0..300).map(|_| open(&budget, 1)).collect();
-        let _stream = leaked[299].admit(1).expect("the connection holds little");
+        let _stream = leaked[299].admit(Span::Lasting, 1).expect("the connection holds little");
         tokio::time::advance(IDLE_AFTER).await;
-        drop(leaked[298].admit(1));
+        drop(leaked[298].admit(Span::Brief, 1));
         let new: Vec<_> = (0..200).map(|_| open(&budget, 1)).collect();
-        assert!(!new.iter().chain(&leaked[298..]).any(is_closed));
+        assert!(!new.iter().chain(&leaked[298..]).any(Account::is_closed));
         leaked[297].closed().await;
     }
 }

@@ -74,6 +74,13 @@ impl<S> BufferedSocket<S> {
         self.0.borrow_mut().message_bytes = is_expected.then_some(0);
     }
 
+    /// Tells that `count` of the bytes read do not belong to the expected message, and are no longer in memory.
+    pub fn exclude_from_message(&self, count: usize) {
+        if let Some(bytes) = &mut self.0.borrow_mut().message_bytes {
+            *bytes = bytes.saturating_sub(count);
+        }
+    }
+
     /// Limits the size of each read. The HTTP/1 library doubles its buffer whenever a read fills it, and never shrinks
     /// it.
     pub fn shorten_reads(&self) {

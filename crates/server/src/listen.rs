@@ -387,8 +387,9 @@ where
     let account = connection.account().clone();
     tokio::select! {
         biased;
-        () = account.closed() => Ok(()),
         result = accept_tls(frontend, endpoint, stream, connection) => result,
+        // Polled last, so that a connection that has just exceeded the budget is dropped before another task runs.
+        () = account.closed() => Ok(()),
     }
 }
 

@@ -23,6 +23,8 @@ use http_body::{Frame, SizeHint};
 use tokio::io::AsyncWrite;
 use tokio::sync::oneshot;
 
+use crate::state::memory::SMALL_BYTES;
+
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A response extension that tells the length of the long line that begins with the next piece of the body.
@@ -66,7 +68,7 @@ pub struct LineBody<S> {
     length: Option<LineLength>,
     socket: BufferedSocket<S>,
     account: Account,
-    /// Completes when hyper has written everything that precedes the long line.
+    /// Completes when hyper has written everything that it was given.
     flushed: Option<oneshot::Receiver<()>>,
     /// At most one piece, and the framing around it.
     unwritten: VecDeque<Bytes>,
@@ -116,7 +118,13 @@ impl<S: AsyncWrite + Unpin> http_body::Body for LineBody<S> {
                 this.unwritten.push_back(format!("{length:X}\r\n").into());
             }
             if this.remaining == 0 {
-                let charge = |data| Unsent::new(&this.account, data, 0);
+                let charge = |data: Bytes| {
+                    // hyper would queue a megabyte for a client that does not read.
+                    if data.len() > SMALL_BYTES {
+                        this.flushed = Some(this.socket.next_flush());
+                    }
+                    Unsent::new(&this.account, data, 0)
+                };
                 return Poll::Ready(frame.map(|frame| Ok(frame.map_data(charge))));
             }
             let piece = frame.and_then(|frame| frame.into_data().ok());

@@ -51,6 +51,8 @@ const MESSAGE_EXTRA: usize = 64 << 10;
 const READ_BUFFER: usize = 4 << 10;
 /// The memory of a WebSocket, in addition to that of its connection.
 const WEBSOCKET_BYTES: usize = 8 << 10;
+/// The header and mask of a client's ping or pong.
+const CONTROL_HEADER_BYTES: usize = 6;
 /// Timeout for closing a connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -164,7 +166,7 @@ impl WebSocketCall {
             .max_message_size(Some(max_bytes))
             .max_frame_size(Some(max_bytes));
         self.connection.account.add_fixed(WEBSOCKET_BYTES);
-        let write_buffer = self.connection.account.buffer(0);
+        let mut write_buffer = self.connection.account.buffer(0);
         stream.expect_message(true);
         let socket =
             WebSocketStream::from_raw_socket(stream.handle(), Role::Server, Some(config)).await;
@@ -173,9 +175,9 @@ impl WebSocketCall {
         let request = self.request.map(|()| HttpRequestBody::Messages(receiver));
         let respond = async {
             let response = gateway::serve(self.frontend, self.connection, request).await;
-            send(response.into_body(), &mut out, write_buffer).await
+            send(response.into_body(), &mut out, &mut write_buffer).await
         };
-        let mut receiving = pin!(receive(messages, sender, || stream.expect_message(true)));
+        let mut receiving = pin!(receive(messages, sender, &stream));
         tokio::select! {
             () = receiving.as_mut() => {}
             sent = respond => {
@@ -195,22 +197,26 @@ impl WebSocketCall {
 
 /// Passes the client's messages to the call until the client leaves. Ignores messages after the end of the call.
 async fn receive<S>(
-    mut messages: SplitStream<Socket<S>>,
+    mut messages: SplitStream<Socket<BufferedSocket<S>>>,
     body: mpsc::Sender<Bytes>,
-    on_message: impl Fn(),
+    stream: &BufferedSocket<S>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     while let Some(Ok(message)) = messages.next().await {
         match message {
             Message::Text(_) | Message::Binary(_) => {
-                on_message();
+                stream.expect_message(true);
                 // The newline keeps the JSON values of consecutive messages apart. Two numbers would otherwise merge.
                 let chunk = [&message.into_data()[..], b"\n"].concat();
                 let _ = body.send(chunk.into()).await;
             }
             Message::Close(_) => return,
-            Message::Ping(_) | Message::Pong(_) | Message::Frame(_) => {}
+            // These can arrive between the fragments of a message, so its count must go on.
+            Message::Ping(data) | Message::Pong(data) => {
+                stream.exclude_from_message(CONTROL_HEADER_BYTES + data.len());
+            }
+            Message::Frame(_) => {}
         }
     }
 }
@@ -220,7 +226,7 @@ async fn receive<S>(
 async fn send<S>(
     mut body: Body,
     out: &mut SplitSink<Socket<S>, Message>,
-    mut write_buffer: Charge,
+    write_buffer: &mut Charge,
 ) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -297,9 +303,11 @@ mod tests {
             WebSocketStream::from_raw_socket(server, Role::Server, None).await.split();
         let chunks_read = Arc::new(AtomicUsize::new(0));
         let body = Body::Chunks(Box::pin(Endless(Arc::clone(&chunks_read))));
-        let sent =
-            tokio::time::timeout(Duration::from_secs(60), send(body, &mut out, Charge::default()))
-                .await;
+        let sent = tokio::time::timeout(
+            Duration::from_secs(60),
+            send(body, &mut out, &mut Charge::default()),
+        )
+        .await;
         assert!(sent.is_err(), "the send blocks");
         assert!((60..70).contains(&chunks_read.load(Ordering::Relaxed)), "{chunks_read:?}");
     }

@@ -40,8 +40,11 @@ use held_keys::HeldKeys;
 use memory::Memory;
 use progress_budget::ProgressBudget;
 
-/// Maximum number of concurrent snapshots, each of which uses a thread. Further calls wait until their deadline.
-pub(super) const SNAPSHOTS_MAX: usize = 8;
+/// Maximum number of concurrent snapshots, each of which uses a thread and about 10 MiB. Further calls wait until their
+/// deadline.
+pub(super) fn snapshots_max(budgets: Budgets) -> usize {
+    budgets.hard_limit.map_or(8, |limit| (limit / (64 << 20)).clamp(2, 8))
+}
 
 /// One run of the member, as the handlers see it. A handler authorizes and reads within one run.
 ///
@@ -194,7 +197,7 @@ impl Shared {
             spill: SpillFile::default(),
             held_keys: HeldKeys::default(),
             slow_reads: SlowReads::new(),
-            snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
+            snapshots: Arc::new(Semaphore::new(snapshots_max(member.raft.budgets))),
             hashes: Arc::new(Semaphore::new(PEER_HASHES_MAX)),
             last_goaway: parking_lot::Mutex::default(),
             methods: MethodCounters::new(),

@@ -84,7 +84,8 @@ pub fn serve(
     connection.requests.add_request();
     let headers_checked =
         check_headers(&api.member.raft, &api.member.metrics, method, &headers, waits_since);
-    let admitted = refusal.map_or_else(|| connection.account.admit(held::by_call(method)), Err);
+    let admitted =
+        refusal.map_or_else(|| connection.account.admit(method.span(), held::by_call(method)), Err);
     let admitted = headers_checked.and_then(|checked| Ok((checked, admitted?)));
     let credentials = || Credentials::new(headers.token(), common_name, headers.through_gateway);
     let caller = || (credentials(), connection.remote);

@@ -12,6 +12,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use etched_apply::error::Error;
 use etched_authentication::Credentials;
 use etched_net::grpc::{Body, GrpcRequestBody, Method, PREFIX_LEN};
 use etched_net::origin::CallContext;
@@ -73,12 +74,16 @@ pub(super) async fn stream<M: Message + Default>(
     let Call { frontend, connection, context, method, encoding, deadline, guard, .. } = call;
     let response = route(&frontend, &frontend.latest(), method, context, credentials, body);
     let (sender, responses) = ResponseStream::new(frontend, method);
-    let mut copies = connection.account.buffer(0);
+    let account = connection.account.clone();
+    let mut copies = account.buffer(0);
     let forward = async move |sender: &mut response_stream::Sender| {
         let Ok(mut response) = response.await;
         while let Some(message) = next_message(&mut response).await? {
             // tonic keeps the buffer of its largest message, and two more can wait for a slow client.
             copies.grow_to(3 * message.len());
+            if account.is_closed() {
+                return Err(Error::Stopped.into());
+            }
             if sender.send_framed(message).await.is_err() {
                 break;
             }

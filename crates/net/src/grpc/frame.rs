@@ -242,7 +242,7 @@ impl MessageReader {
             if self.ended {
                 return Poll::Ready(self.end());
             }
-            match ready!(self.body.poll_data(cx)) {
+            match ready!(self.body.poll_data(cx, self.buffer.capacity())) {
                 None => self.ended = true,
                 Some(Ok(data)) => self.push(data),
                 Some(Err(status)) => return Poll::Ready(Err(status)),

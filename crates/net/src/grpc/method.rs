@@ -2,6 +2,8 @@
 
 use tonic::Status;
 
+use crate::budget::Span;
+
 use crate::http2::spelling;
 
 /// The kind of a method, as in the metrics' label `grpc_type`.
@@ -143,6 +145,16 @@ impl Method {
     /// The name of the service, with its package.
     pub fn service(self) -> &'static str {
         METHODS[self as usize].1
+    }
+
+    /// Returns how long a call holds its memory. A keep-alive stream counts as brief, because a lease depends on it.
+    pub const fn span(self) -> Span {
+        match self {
+            Self::Watch | Self::Lock | Self::Campaign | Self::Observe | Self::HealthWatch => {
+                Span::Lasting
+            }
+            _ => Span::Brief,
+        }
     }
 
     /// Returns whether the method is unary or streaming.

@@ -25,7 +25,7 @@ pub use frame::{
 pub use headers::{GrpcHeaders, find_invalid_base64, format_timeout};
 pub use method::{METHODS, Method, MethodKind};
 pub use metrics::MethodCounters;
-pub use pacer::Pacer;
+pub use pacer::{Pacer, take_turn};
 pub use prefix::{MessagePosition, PREFIX_LEN, Prefix, split_message, with_prefix};
 pub use request_body::GrpcRequestBody;
 pub use splitter::Splitter;

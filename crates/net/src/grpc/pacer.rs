@@ -43,7 +43,8 @@ impl Pacer {
     }
 }
 
-async fn take_turn() {
+/// Waits behind the other busy streams of this thread.
+pub async fn take_turn() {
     let _turn = TURNS.with(Arc::clone).lock_owned().await;
     // tokio resumes a task that yields only after it has polled the sockets.
     tokio::task::yield_now().await;

@@ -30,15 +30,16 @@ impl GrpcRequestBody {
         }
     }
 
-    /// Polls for the next chunk. Returns None at the end of the body.
+    /// See [`RequestBody::poll_data`].
     pub(super) fn poll_data(
         &mut self,
         cx: &mut Context<'_>,
+        incomplete: usize,
     ) -> Poll<Option<Result<Bytes, Status>>> {
         match self {
             Self::Connection(body) => {
                 let canceled = |_| Status::cancelled("context canceled");
-                body.poll_data(cx).map(|data| data.map(|data| data.map_err(canceled)))
+                body.poll_data(cx, incomplete).map(|data| data.map(|data| data.map_err(canceled)))
             }
             Self::Gateway(source) => source.as_mut().poll_chunk(cx),
         }

@@ -25,8 +25,8 @@ const RENEWAL: [u8; 15] = [0; 15];
 /// Reads one message, polls once for another, and ends the call.
 async fn respond(request: Request<RequestBody>) -> Response<Body> {
     let mut body = request.into_body();
-    poll_fn(|cx| body.poll_data(cx)).await;
-    poll_fn(|cx| std::task::Poll::Ready(body.poll_data(cx).is_ready())).await;
+    poll_fn(|cx| body.poll_data(cx, 0)).await;
+    poll_fn(|cx| std::task::Poll::Ready(body.poll_data(cx, 0).is_ready())).await;
     Response::new(Body::Empty)
 }
 

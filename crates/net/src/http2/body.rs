@@ -69,6 +69,8 @@ struct RecvBuffer {
     unread: usize,
     /// The length of the chunk that the reader is working on.
     in_use: usize,
+    /// What the reader keeps of an incomplete message.
+    incomplete: usize,
     opener: WindowOpener,
     charge: Charge,
 }
@@ -108,6 +110,7 @@ impl RequestBody {
             read: 0,
             unread: 0,
             in_use: 0,
+            incomplete: 0,
             opener: opener.clone(),
             charge: account.buffer(0),
         }));
@@ -122,14 +125,20 @@ impl RequestBody {
         }
     }
 
-    /// Polls for the next chunk. Returns None at the end of the body.
+    /// Polls for the next chunk. Returns None at the end of the body. `incomplete` is the memory in which the reader
+    /// keeps earlier chunks.
     pub(crate) fn poll_data(
         &mut self,
         cx: &mut Context<'_>,
+        incomplete: usize,
     ) -> Poll<Option<Result<Bytes, h2::Error>>> {
         match self {
             Self::Whole(data) => Poll::Ready(data.take().map(Ok)),
-            Self::Streaming(reader) => reader.0.lock().poll_next(cx),
+            Self::Streaming(reader) => {
+                let mut recv_buf = reader.0.lock();
+                recv_buf.incomplete = incomplete.min(INCOMPLETE_BYTES_MAX);
+                recv_buf.poll_next(cx)
+            }
         }
     }
 }
@@ -154,7 +163,7 @@ impl RecvBuffer {
     }
 
     fn update_charge(&mut self) {
-        let at_reader = self.in_use.max(self.read.min(INCOMPLETE_BYTES_MAX));
+        let at_reader = self.in_use.max(self.incomplete);
         self.charge.resize(self.first.len() + self.rest.capacity() + at_reader);
     }
 }
@@ -254,6 +263,7 @@ impl Drop for BodyReader {
         recv_buf.first = Bytes::new();
         recv_buf.rest = BytesMut::new();
         recv_buf.in_use = 0;
+        recv_buf.incomplete = 0;
         let read = std::mem::take(&mut recv_buf.read);
         recv_buf.report_unread();
         recv_buf.opener.wide().on_request(read);
@@ -268,7 +278,10 @@ impl http_body::Body for RequestBody {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
-        self.get_mut().poll_data(cx).map(|data| data.map(|data| data.map(Frame::data)))
+        // This interface does not tell how much the reader keeps.
+        self.get_mut()
+            .poll_data(cx, INCOMPLETE_BYTES_MAX)
+            .map(|data| data.map(|data| data.map(Frame::data)))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -115,7 +115,7 @@ impl Filter {
 
     /// The memory of the incomplete frames. They are copied as they grow, and the allocator releases the copies late.
     pub(super) const fn buffered_bytes(&self) -> usize {
-        2 * self.partial.capacity()
+        4 * self.partial.capacity()
     }
 
     /// Puts the partial frame back, because no more bytes have arrived.

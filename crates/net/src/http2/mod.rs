@@ -48,8 +48,8 @@ use http::{Method, Request, Response};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
-use crate::budget::Account;
-use crate::grpc::Body;
+use crate::budget::{Account, Span};
+use crate::grpc::{self, Body};
 
 pub use body::RequestBody;
 use exchange::QueuedData;
@@ -229,7 +229,9 @@ where
             let (request, respond) = accepted?;
             let is_head = request.method() == Method::HEAD;
             let (mut head, stream) = request.into_parts();
-            let charge = this.account.admit(request_bytes(&head)).unwrap_or_else(|refusal| {
+            let span =
+                grpc::Method::from_path(head.uri.path()).map_or(Span::Brief, grpc::Method::span);
+            let charge = this.account.admit(span, request_bytes(&head)).unwrap_or_else(|refusal| {
                 head.extensions.insert(refusal);
                 this.account.buffer(0)
             });
@@ -241,10 +243,13 @@ where
     }
 }
 
+/// Headers count twice, because they share a buffer that has grown by doubling.
 fn request_bytes(head: &http::request::Parts) -> usize {
     let path = head.uri.path_and_query().map_or(0, |path| path.as_str().len());
     let authority = head.uri.authority().map_or(0, |authority| authority.as_str().len());
-    let headers =
-        head.headers.iter().map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len());
+    let headers = head
+        .headers
+        .iter()
+        .map(|(name, value)| HEADER_BYTES + 2 * (name.as_str().len() + value.len()));
     REQUEST_BYTES + path + authority + headers.sum::<usize>()
 }

@@ -281,7 +281,7 @@ impl Call {
     /// Admits the only message of a call. Nothing may decode the message before this, not even the audit log.
     fn receive(&self, body: &Bytes) -> Result<Charge, Status> {
         let bytes = held::by_message(&self.frontend.config, self.method, body)?;
-        let charge = self.connection.account.admit(bytes)?;
+        let charge = self.connection.account.admit(self.method.span(), bytes)?;
         self.guard.on_request(body);
         Ok(charge)
     }

@@ -26,7 +26,6 @@ use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
 use http::{Request, Response};
 use tokio::task::coop::unconstrained;
-use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
@@ -35,11 +34,11 @@ use crate::v3rpc::call::intake;
 use crate::v3rpc::call::redirect::Client;
 use crate::v3rpc::call::{Call, ConnectionRef, decode_streamed, stopped};
 use crate::v3rpc::responses::response_stream::{self, Disconnected, ResponseStream};
-use etched_net::grpc::{Body, GrpcRequestBody, MessageReader, Method};
+use etched_net::grpc::{Body, GrpcRequestBody, MessageReader, Method, take_turn};
 use etched_net::origin::CallContext;
 
-/// Maximum number of renewals in one batch. A full batch occupies the thread for less than a millisecond.
-const BATCH_MAX: usize = 2048;
+/// Maximum number of renewals in one batch. A full batch occupies the thread for less than a millisecond, even in JSON.
+const BATCH_MAX: usize = 128;
 /// The memory of a pending renewal and its response.
 const RENEWAL_BYTES: usize = 192;
 /// Shutdown does not end a stream that is younger than this, because many clients open a stream for each renewal. An
@@ -92,7 +91,7 @@ async fn run(
     let mut renewed = Vec::new();
     let mut end = None;
     let full_capacity = renewals.capacity();
-    let mut queues = connection.account.buffer(0);
+    let mut queues = connection.account.queue();
     let mut must_catch_up = api.member.authorizer.may_have_auth();
     let grace_end = Instant::now() + STOP_GRACE;
     let mut stop = pin!(async {
@@ -144,9 +143,12 @@ async fn run(
                 end = refused.map(|error| Err(error.into())).or(ended);
                 renewals.add(&ids);
                 queues.grow_to(full_capacity.saturating_sub(renewals.capacity()) * RENEWAL_BYTES);
+                if connection.account.is_closed() {
+                    return Err(Error::Stopped.into());
+                }
                 if ids.len() == BATCH_MAX {
                     // More requests may be waiting, but let the other tasks on this thread run first.
-                    yield_now().await;
+                    Box::pin(take_turn()).await;
                 }
             }
         }

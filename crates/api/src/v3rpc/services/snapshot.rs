@@ -21,12 +21,15 @@ use http::{Request, Response};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tonic::Status;
 
-use crate::state::{Api, Frontend, SNAPSHOTS_MAX};
+use crate::state::{Api, Frontend, snapshots_max};
 use crate::v3rpc::call::Call;
+use etched_net::budget::Charge;
 use etched_net::grpc::{self, Body, ChunkSource, GrpcRequestBody, Method, push_frame};
 
 /// Messages are batched into chunks of this many bytes, to avoid a thread wake-up per message.
 const CHUNK_BYTES: usize = 256 << 10;
+/// The memory of a chunk, including the message that fills it.
+const CHUNK_CAPACITY: usize = CHUNK_BYTES + CHUNK_BYTES / 4;
 /// Maximum number of chunks queued for the client.
 const CHANNEL_CAPACITY: usize = 2;
 /// Maximum memory for computing a snapshot's size from the key index. If the database has too many records for this
@@ -63,12 +66,15 @@ pub(crate) async fn snapshot(
         Ok(opened) => opened,
         Err(status) => return call.finish(Err(status)),
     };
-    let Call { frontend, encoding, deadline, guard, .. } = call;
+    let Call { frontend, connection, encoding, deadline, guard, .. } = call;
+    // The permit bounds the chunks in the channel too, so it lasts until both of its ends are done.
+    let permit = Arc::new(permit);
+    let thread_permit = Arc::clone(&permit);
     let (sender, chunks) = mpsc::channel(CHANNEL_CAPACITY);
     let thread_api = Arc::clone(&api);
-    let is_only_snapshot = api.snapshots.available_permits() == SNAPSHOTS_MAX - 1;
+    let is_only_snapshot = api.snapshots.available_permits() == snapshots_max(api.budgets) - 1;
     let work = move || {
-        let _permit = permit;
+        let _permit = thread_permit;
         if let Err(status) = send(&thread_api.member, &view, is_only_snapshot, &sender) {
             // The client may have disconnected.
             let _ = sender.blocking_send(Err(status));
@@ -83,8 +89,17 @@ pub(crate) async fn snapshot(
     let member = Arc::clone(&api.member);
     let free = api.member.space.recent_available_bytes();
     let costs_space = move || member.space.recent_available_bytes() < free - free / 4;
-    tokio::task::spawn_local(forward_chunks(chunks, out, costs_space));
-    guard.stream(SnapshotStream { frontend, parts, ended: false }, encoding, deadline)
+    tokio::task::spawn_local(async move {
+        forward_chunks(chunks, out, costs_space).await;
+        drop(permit);
+    });
+    let mut charge = connection.account.queue();
+    charge.resize(3 * CHUNK_CAPACITY);
+    guard.stream(
+        SnapshotStream { frontend, parts, ended: false, _charge: charge },
+        encoding,
+        deadline,
+    )
 }
 
 /// Opens a view of the database that contains all acknowledged writes.
@@ -111,11 +126,11 @@ fn send(
     let started = Instant::now();
     let version = member.cluster.storage_version();
     tracing::info!(storage_version = version, "sending database snapshot to client");
-    let empty = || BytesMut::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
+    let empty = || BytesMut::with_capacity(CHUNK_CAPACITY);
     let mut chunk = empty();
     let mut messages = 0;
     let broken_pipe = |_| io::Error::from(io::ErrorKind::BrokenPipe);
-    let shares = if is_only_snapshot { 1 } else { SNAPSHOTS_MAX };
+    let shares = if is_only_snapshot { 1 } else { snapshots_max(member.raft.budgets) };
     let memory_max = member.raft.budgets.limit.map_or(MEASURING_BYTES_MAX, |limit| {
         MEASURING_BYTES_MAX.min(limit / MEASURING_MEMORY_DIVISOR / shares)
     });
@@ -195,6 +210,8 @@ struct SnapshotStream {
     frontend: Arc<Frontend>,
     parts: mpsc::Receiver<Messages>,
     ended: bool,
+    /// Counts the chunks that outlast the permit: one in `parts`, and two in the connection.
+    _charge: Charge,
 }
 
 impl SnapshotStream {

@@ -109,6 +109,11 @@ fn oldest_key_range(name: &[u8]) -> pb::RangeRequest {
     }
 }
 
+/// Copies the key, which would otherwise keep the value in memory.
+fn detached_key(kv: &KeyValue) -> Bytes {
+    Bytes::copy_from_slice(&kv.key)
+}
+
 /// A response header and the leader's key-value pair.
 type Value = (pb::ResponseHeader, KeyValue);
 
@@ -131,7 +136,7 @@ impl Observer {
                 None => self.find_leader().await?,
             };
             let Some((header, kv)) = found else { continue };
-            let current = Some((kv.key.clone(), kv.mod_revision));
+            let current = Some((detached_key(&kv), kv.mod_revision));
             if current != self.last {
                 self.last = current;
                 return Ok(LeaderResponse { header: Some(header), kv: Some(kv) });
@@ -152,7 +157,7 @@ impl Observer {
                 (leader.clone(), leader.mod_revision)
             }
         };
-        let key = [pb::RangeRequest { key: leader.key.clone(), ..Default::default() }];
+        let key = [pb::RangeRequest { key: detached_key(&leader), ..Default::default() }];
         self.watch = Some(KeyWatch::open(&self.client, &key, revision + 1, EventKind::Any).await?);
         Ok(Some((self.client.frontend.header(revision), leader)))
     }
