@@ -125,7 +125,7 @@ func (c *diskCase) damageShows(want contents) (bool, error) {
 		return false, err
 	}
 	select {
-	case <-s.ready:
+	case <-s.ready():
 	case <-s.Exited():
 		_, err := c.saidWhy(s)
 		return true, err

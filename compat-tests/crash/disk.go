@@ -137,7 +137,7 @@ func (c *diskCase) refused(words ...string) (string, error) {
 		return "", err
 	}
 	select {
-	case <-s.ready:
+	case <-s.ready():
 		s.Kill()
 		return "", fmt.Errorf("the server came up")
 	case <-s.Exited():
@@ -340,7 +340,7 @@ func (c *diskCase) heldDir() (string, error) {
 		return "", fmt.Errorf("put at the first server: %w", err)
 	}
 	select {
-	case <-waiting.ready:
+	case <-waiting.ready():
 		return "", fmt.Errorf("both servers serve one data dir")
 	case <-waiting.Exited():
 		return "", fmt.Errorf("the second server ended:\n%s", waiting.tail())

@@ -6,7 +6,8 @@ import (
 	"os/exec"
 	"runtime"
 	"syscall"
-	"unsafe"
+
+	"etched.local/compat-tests/support/process"
 )
 
 // isolate runs this program again in namespaces of its own and gives its exit status. When this
@@ -44,29 +45,5 @@ func settleIn() error {
 	if err := syscall.Mount("proc", "/proc", "proc", 0, ""); err != nil {
 		return fmt.Errorf("/proc: %w", err)
 	}
-	return loopbackUp()
-}
-
-// interfaceFlags is the kernel's struct ifreq for the two flag requests.
-type interfaceFlags struct {
-	name  [16]byte
-	flags uint16
-	_     [22]byte
-}
-
-func loopbackUp() error {
-	socket, err := syscall.Socket(syscall.AF_INET, syscall.SOCK_DGRAM, 0)
-	if err != nil {
-		return err
-	}
-	defer syscall.Close(socket)
-	request := interfaceFlags{name: [16]byte{'l', 'o'}}
-	for _, call := range []uintptr{syscall.SIOCGIFFLAGS, syscall.SIOCSIFFLAGS} {
-		request.flags |= syscall.IFF_UP
-		_, _, failure := syscall.Syscall(syscall.SYS_IOCTL, uintptr(socket), call, uintptr(unsafe.Pointer(&request)))
-		if failure != 0 {
-			return fmt.Errorf("loopback device: %w", failure)
-		}
-	}
-	return nil
+	return process.LoopbackUp()
 }

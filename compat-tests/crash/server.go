@@ -1,11 +1,9 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"os"
-	"os/exec"
 	"slices"
 	"strings"
 	"syscall"
@@ -33,51 +31,35 @@ var (
 )
 
 // server is one run of the binary under test on a data dir.
-type server struct {
-	*process.Process
-	output process.Log
-	ready  <-chan struct{} // closed when it serves
-}
+type server struct{ *process.Process }
 
 // start runs the binary; it does not wait for it to be ready.
 func start(binary, dataDir string, at address) (*server, error) {
-	arguments := []string{
-		"--name=crash", "--data-dir=" + dataDir,
-		"--listen-client-urls=" + at.client, "--advertise-client-urls=" + at.client,
-		"--listen-peer-urls=" + at.peer, "--initial-advertise-peer-urls=" + at.peer,
-		"--initial-cluster=crash=" + at.peer, "--snapshot-count=2000",
-	}
-	s := &server{}
-	s.ready = s.output.Shows(process.ReadyLine)
-	var err error
-	s.Process, err = process.Start(exec.Command(binary, arguments...), &s.output)
-	return s, err
+	member := &process.Member{Name: "crash", DataDir: dataDir, ClientURL: at.client, PeerURL: at.peer}
+	member.InitialCluster = process.InitialCluster(member)
+	run, err := process.Server{Program: binary}.Start(member.Flags("--snapshot-count=2000"))
+	return &server{run}, err
 }
+
+// ready is closed when the server serves.
+func (s *server) ready() <-chan struct{} { return s.Log().Shows(process.ReadyLine) }
 
 // log gives the lines that the process has printed so far, without empty ones.
 func (s *server) log() []string {
-	return slices.DeleteFunc(s.output.Lines(), func(line string) bool { return line == "" })
+	return slices.DeleteFunc(s.Log().Lines(), func(line string) bool { return line == "" })
 }
 
 // awaitReady waits until the server serves.
 func (s *server) awaitReady() error {
-	select {
-	case <-s.ready:
-		return nil
-	case <-s.Exited():
-		return fmt.Errorf("the server ended while starting (%v):\n%s", s.State(), s.tail())
-	case <-time.After(startLimit):
-		return fmt.Errorf("the server is not ready after %v:\n%s", startLimit, s.tail())
+	if err := s.AwaitReady(startLimit); err != nil {
+		return fmt.Errorf("the server does not start: %w:\n%s", err, s.tail())
 	}
+	return nil
 }
 
 // awaitLine waits until a line has this text, and reports whether one came in time.
 func (s *server) awaitLine(limit time.Duration, text string) (string, bool) {
-	select {
-	case <-s.output.Shows(text):
-	case <-s.Exited():
-	case <-time.After(limit):
-	}
+	_ = s.Await(text, limit)
 	for _, line := range s.log() {
 		if strings.Contains(line, text) {
 			return line, true
@@ -105,11 +87,8 @@ func (s *server) awaitExit(limit time.Duration) error {
 
 func (s *server) tail() string {
 	lines := s.log()
-	if len(lines) > 15 {
-		lines = lines[len(lines)-15:]
-	}
-	var text bytes.Buffer
-	for _, line := range lines {
+	var text strings.Builder
+	for _, line := range lines[max(0, len(lines)-15):] {
 		fmt.Fprintf(&text, "      | %.400s\n", line)
 	}
 	return text.String()

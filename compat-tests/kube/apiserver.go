@@ -23,7 +23,7 @@ type Apiserver struct {
 	// Address is host:port where it serves.
 	Address string
 
-	process
+	daemon
 	client *http.Client
 	// starting is set while Start waits. The port is open by then, but requests wait until the start has ended.
 	starting atomic.Bool
@@ -46,8 +46,8 @@ func (a *Apiserver) AwaitReady(t testing.TB) {
 	said := "nothing"
 	for end := time.Now().Add(startDeadline); time.Now().Before(end); {
 		select {
-		case <-a.done:
-			t.Fatalf("kube-apiserver ended: %v\n%s", a.cmd.ProcessState, a.LogTail(20))
+		case <-a.run.Exited():
+			t.Fatalf("kube-apiserver ended: %v\n%s", a.run.State(), a.log.Tail(20))
 		case <-time.After(4 * pollEvery):
 		}
 		answer, err := a.Ask(context.Background(), http.MethodGet, "/readyz?verbose", nil)
@@ -58,7 +58,7 @@ func (a *Apiserver) AwaitReady(t testing.TB) {
 			said = string(answer.Body)
 		}
 	}
-	t.Fatalf("kube-apiserver is not ready within %v; it says\n%s\nits log\n%s", startDeadline, said, a.LogTail(40))
+	t.Fatalf("kube-apiserver is not ready within %v; it says\n%s\nits log\n%s", startDeadline, said, a.log.Tail(40))
 }
 
 // Metric adds up the samples of a metric whose labels contain all of these texts.

@@ -6,14 +6,12 @@ import (
 	"fmt"
 	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 	"sigs.k8s.io/yaml"
 
 	"etched.local/compat-tests/support/harness"
@@ -117,10 +115,9 @@ func (p *pods) startBitnami(number int) {
 	var values struct{ InitContainers []struct{ Command []string } }
 	require.NoError(p, yaml.Unmarshal([]byte(replacer.Replace(string(need(os.ReadFile(backToBitnami))))), &values))
 	command := values.InitContainers[0].Command
-	output, err := exec.Command(harness.Binary(command[0]), command[1:]...).CombinedOutput()
-	require.NoError(p, err, "%s", output)
+	harness.RunTool(p, command[0], command[1:]...)
 	variables := strings.Split(replacer.Replace(strings.Join(bitnamiVariables(), "\n")), "\n")
-	p.running[number] = p.launch(podName(number), &process{program: harness.Binary(string(etcd35)), flags: []string{"--bcrypt-cost=4"}, env: variables})
+	p.running[number] = p.launch(podName(number), &daemon{program: harness.Binary(string(etcd35)), flags: []string{"--bcrypt-cost=4"}, env: variables})
 }
 
 //test:long
@@ -148,8 +145,8 @@ func TestBitnamiEtcd35VolumesMigrateAndRollBackPodByPod(t *testing.T) {
 				p.startBitnami(number)
 			}
 			p.awaitReady(0, 1, 2)
-			client := need(clientv3.New(clientv3.Config{Endpoints: []string{podAddress(number) + ":2379"},
-				Username: "root", Password: "secret", DialTimeout: Deadline, Logger: zap.NewNop()}))
+			client := harness.NewClient(t, clientv3.Config{Endpoints: []string{podAddress(number) + ":2379"},
+				Username: "root", Password: "secret", DialTimeout: Deadline})
 			p.put(client, fmt.Sprint("step ", step))
 			require.Equal(t, fmt.Sprint(members), fmt.Sprint(need(client.MemberList(p.context())).Members))
 			client.Close()
@@ -165,8 +162,8 @@ func TestBitnamiReleaseKeepsClaimsServiceAndPassword(t *testing.T) {
 	harness.Needs(t, "$BITNAMI_CHARTS")
 	t.Parallel()
 	onEach(t, []harness.Kind{harness.Etched}, func(c *Case) {
-		manager := &process{program: filepath.Join(filepath.Dir(program("kube-apiserver")), "kube-controller-manager"),
-			logFile: filepath.Join(c.dir, "manager.log"), flags: []string{"--kubeconfig=" + c.kubeconfig(c, "manager", c.admin),
+		manager := &daemon{program: filepath.Join(filepath.Dir(program("kube-apiserver")), "kube-controller-manager"),
+			flags: []string{"--kubeconfig=" + c.kubeconfig(c, "manager", c.admin),
 				"--secure-port=0", "--leader-elect=false", "--controllers=statefulset,garbagecollector"}}
 		require.NoError(c, manager.launch())
 		defer manager.Kill()

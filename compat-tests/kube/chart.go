@@ -1,18 +1,19 @@
 package kube
 
 import (
-	"bytes"
 	"context"
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"runtime"
 	"strings"
-	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 	"sigs.k8s.io/yaml"
+
+	"etched.local/compat-tests/support/harness"
 )
 
 // release is the name under which tests install the chart. Its objects are called store-etcd.
@@ -36,17 +37,14 @@ func helm(t testing.TB, args ...string) (string, error) {
 	defer cancel()
 	command := exec.CommandContext(ctx, path, args...)
 	command.Env = []string{"HOME=" + t.TempDir(), "KUBECONFIG=/dev/null"}
-	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	var out, errs bytes.Buffer
-	command.Stdout, command.Stderr = &out, &errs
-	err := command.Run()
+	stdout, stderr, code := harness.Execute(t, command)
 	if ctx.Err() != nil {
-		t.Fatalf("helm %v has not ended within %v: %s", args, startDeadline, &errs)
+		t.Fatalf("helm %v has not ended within %v: %s", args, startDeadline, stderr)
 	}
-	if err != nil {
-		return errs.String(), err
+	if code != 0 {
+		return stderr, fmt.Errorf("exit status %d", code)
 	}
-	return out.String(), nil
+	return stdout, nil
 }
 
 // settings are flags of Helm for values, `path=value` each. Whole flags stay as they are.

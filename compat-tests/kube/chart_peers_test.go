@@ -165,7 +165,7 @@ func TestChartTakesOverVolumesWhoseMembersHadOtherPeerURLs(t *testing.T) {
 			initial = append(initial, podName(number)+"="+oldURL(number))
 		}
 		for number := range podsMax {
-			p.running[number] = p.launch(podName(number), &process{program: harness.Binary("etched"), flags: []string{
+			p.running[number] = p.launch(podName(number), &daemon{program: harness.Binary("etched"), flags: []string{
 				"--name=" + podName(number), "--data-dir=" + filepath.Join(p.volume(number), "data"), harness.StableLeader,
 				"--listen-client-urls=http://" + podAddress(number) + ":2379", "--advertise-client-urls=http://" + podAddress(number) + ":2379",
 				"--listen-peer-urls=" + oldURL(number), "--initial-advertise-peer-urls=" + oldURL(number),

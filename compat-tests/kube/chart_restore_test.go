@@ -90,9 +90,9 @@ func (p *pods) restore(values []string) {
 		}
 		job := p.launch(textAt(object, "metadata", "name"), p.tool(object, p.TempDir()))
 		select {
-		case <-job.done:
-			require.True(p, job.cmd.ProcessState.Success(), job.Log())
-			p.Logf("%s: %s", textAt(object, "metadata", "name"), job.LogTail(1))
+		case <-job.run.Exited():
+			require.True(p, job.run.State().Success(), job.Log())
+			p.Logf("%s: %s", textAt(object, "metadata", "name"), job.log.Tail(1))
 		case <-time.After(Deadline):
 			p.Fatal("a Job does not end")
 		}

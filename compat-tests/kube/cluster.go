@@ -13,7 +13,6 @@ import (
 	"fmt"
 	"net/http"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -48,8 +47,8 @@ type Cluster struct {
 	Store      *harness.Server
 	Members    []*harness.Server
 	Apiservers []*Apiserver
-	Managers   []*process
-	Scheduler  *process
+	Managers   []*daemon
+	Scheduler  *daemon
 	Nodes      *nodes
 
 	peers    *harness.Cluster
@@ -89,7 +88,7 @@ func start(t testing.TB, kind harness.Kind, options Options) *Cluster {
 		}
 	}
 	if options.WithoutRangeStream {
-		c.refusing = startRefusing(t, c.Store.Client)
+		c.refusing = startRefusing(t, c.Store)
 	}
 	for number := range max(1, options.Apiservers) {
 		c.Apiservers = append(c.Apiservers, c.apiserver(t, number+1))
@@ -152,10 +151,9 @@ func (c *Cluster) apiserver(t testing.TB, number int) *Apiserver {
 	flags = append(flags, c.towardsStore()...)
 	return &Apiserver{
 		Address: address,
-		process: process{
+		daemon: daemon{
 			program: "kube-apiserver",
 			flags:   append(flags, c.options.Flags...),
-			logFile: filepath.Join(c.dir, fmt.Sprintf("apiserver-%d.log", number)),
 		},
 		client: &http.Client{Transport: c.transport(t)},
 	}

@@ -25,7 +25,7 @@ func (c *Cluster) startControllers(t testing.TB) {
 	if c.options.Managers > 0 {
 		c.Scheduler = c.controller(t, "kube-scheduler", 1)
 	}
-	for _, p := range append([]*process{c.Scheduler}, c.Managers...) {
+	for _, p := range append([]*daemon{c.Scheduler}, c.Managers...) {
 		if p == nil {
 			continue
 		}
@@ -35,10 +35,10 @@ func (c *Cluster) startControllers(t testing.TB) {
 }
 
 // controller is a program that works on the first apiserver, under the name that RBAC knows it by.
-func (c *Cluster) controller(t testing.TB, program string, number int, flags ...string) *process {
+func (c *Cluster) controller(t testing.TB, program string, number int, flags ...string) *daemon {
 	t.Helper()
 	name := fmt.Sprintf("%s-%d", program, number)
-	return &process{
+	return &daemon{
 		program: program,
 		flags: append([]string{
 			"--kubeconfig=" + c.kubeconfig(t, name, c.keys.kube.SignUser(t, "system:"+program)),
@@ -47,7 +47,6 @@ func (c *Cluster) controller(t testing.TB, program string, number int, flags ...
 			// By itself it asks 20 times a second, which is what a test would measure.
 			"--kube-api-qps=400", "--kube-api-burst=800",
 		}, flags...),
-		logFile: filepath.Join(c.dir, name+".log"),
 	}
 }
 

@@ -13,7 +13,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 
 	"etched.local/compat-tests/support/harness"
 )
@@ -23,7 +22,7 @@ func (c *Case) moveLeaderAway() (leader *harness.Server) {
 	c.Helper()
 	clients := map[*harness.Server]*clientv3.Client{}
 	for _, s := range c.Members {
-		clients[s] = need(clientv3.New(clientv3.Config{Endpoints: []string{s.Client}, Logger: zap.NewNop()}))
+		clients[s] = harness.ClientOf(c, s)
 		defer clients[s].Close()
 	}
 	c.Eventually("another member leads", func() bool {

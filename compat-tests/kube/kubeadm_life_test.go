@@ -9,7 +9,6 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
-	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -158,10 +157,7 @@ func (m *machine) run(environment []string, path string, args ...string) string 
 	defer cancel()
 	command := exec.CommandContext(ctx, path, args...)
 	command.Env = append(environment, "HOME="+m.root)
-	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	output, err := command.CombinedOutput()
-	require.NoError(m, err, "%s %v\n%s", filepath.Base(path), args, output)
-	return string(output)
+	return harness.MustRun(m, command)
 }
 
 func (m *machine) kubeadm(args ...string) {

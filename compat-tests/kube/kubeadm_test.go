@@ -96,11 +96,7 @@ func (a *adm) kubeadm(store string, args ...string) string {
 	defer cancel()
 	command := exec.CommandContext(ctx, program("kubeadm"), append(args, "--config", config)...)
 	command.Env = []string{"HOME=" + a.dir, "PATH=" + os.Getenv("PATH"), "KUBEADM_INIT_DRYRUN_DIR=" + a.dir}
-	output, err := command.CombinedOutput()
-	if err != nil {
-		a.Fatalf("kubeadm %v: %v\n%s", args, err, output)
-	}
-	return string(output)
+	return harness.MustRun(a, command)
 }
 
 // manifest is what kubeadm wrote under this name.
@@ -135,24 +131,17 @@ func (a *adm) commandOf(manifest string) (command []string) {
 }
 
 // run starts a program under the name that the manifest calls it by.
-func (a *adm) run(binary string, command []string, more ...string) *process {
+func (a *adm) run(binary string, command []string, more ...string) *daemon {
 	a.Helper()
 	name := filepath.Join(a.dir, command[0])
 	_ = os.Remove(name) // another program may have had it before
 	require.NoError(a, os.Symlink(binary, name))
-	p := &process{program: name, flags: append(command[1:], more...), logFile: name + ".log"}
-	require.NoError(a, p.launch())
-	a.Cleanup(func() {
-		if a.Failed() {
-			a.Logf("the last lines of %s:\n%s", name, p.LogTail(15))
-		}
-		p.Kill()
-	})
-	return p
+	p := &daemon{program: name, flags: append(command[1:], more...)}
+	return p.launchFor(a, name)
 }
 
 // store runs what its manifest says, `etcd` being a server of this kind, until it is ready.
-func (a *adm) store(kind harness.Kind) *process {
+func (a *adm) store(kind harness.Kind) *daemon {
 	a.Helper()
 	p := a.run(harness.Binary(string(kind)), a.commandOf("etcd"))
 	a.awaitProbe("/readyz")
@@ -163,7 +152,7 @@ func (a *adm) store(kind harness.Kind) *process {
 func (a *adm) apiserver() *Apiserver {
 	a.Helper()
 	api := &Apiserver{Address: "127.0.0.1:" + a.ports[apiserverPort], client: a.client()}
-	api.process = *a.run(program("kube-apiserver"), a.commandOf("kube-apiserver"), "--bind-address=127.0.0.1",
+	api.daemon = *a.run(program("kube-apiserver"), a.commandOf("kube-apiserver"), "--bind-address=127.0.0.1",
 		"--disable-admission-plugins=ServiceAccount")
 	api.AwaitReady(a)
 	a.cluster.Apiservers = []*Apiserver{api}
@@ -185,12 +174,7 @@ func (a *adm) expectNoComplaint() {
 func (a *adm) awaitProbe(path string) {
 	a.Helper()
 	harness.Within(a, Deadline, path, func() bool {
-		answer, err := http.Get("http://127.0.0.1:" + a.ports[storeProbePort] + path)
-		if err != nil {
-			return false
-		}
-		answer.Body.Close()
-		return answer.StatusCode == http.StatusOK
+		return harness.HTTPStatus("http://127.0.0.1:"+a.ports[storeProbePort]+path) == http.StatusOK
 	})
 }
 
@@ -279,7 +263,7 @@ func (a *adm) nameExternalStore() {
 
 // saveAndRestore restores a snapshot for the whole cluster: later objects are gone, new versions are higher than all old ones,
 // and the apiserver restarts.
-func (a *adm) saveAndRestore(kind harness.Kind, store *process, api *Apiserver) {
+func (a *adm) saveAndRestore(kind harness.Kind, store *daemon, api *Apiserver) {
 	a.Helper()
 	snapshot := filepath.Join(a.dir, "backup.db")
 	a.etcdctl("snapshot", "save", snapshot)
@@ -318,14 +302,7 @@ func (a *adm) etcdctl(args ...string) string {
 // tool runs one of the store's tools, which must end well, and returns what it printed.
 func (a *adm) tool(name string, args ...string) string {
 	a.Helper()
-	command := exec.Command(harness.Binary(name), args...)
-	var warnings strings.Builder
-	command.Stderr = &warnings
-	output, err := command.Output()
-	if err != nil {
-		a.Fatalf("%s %v: %v\n%s%s", name, args, err, output, warnings.String())
-	}
-	return string(output)
+	return harness.Stdout(a, exec.Command(harness.Binary(name), args...))
 }
 
 func TestTheStaticPodsStoreMovesToEtchedAndBackByTheCommandsOfTheDocument(t *testing.T) {
@@ -353,7 +330,7 @@ func TestTheStaticPodsStoreMovesToEtchedAndBackByTheCommandsOfTheDocument(t *tes
 
 // move runs commands of the document in this control plane's folders, and does what the kubelet does: it ends the store when its manifest
 // is gone, and starts what the manifest says when it is back. The apiserver runs all the while.
-func (a *adm) move(store *process, to harness.Kind, commands string) *process {
+func (a *adm) move(store *daemon, to harness.Kind, commands string) *daemon {
 	a.Helper()
 	version := a.version("kept")
 	hashed := []string{"endpoint", "hashkv", fmt.Sprint("--rev=", version)} // every object at its version

@@ -1,16 +1,14 @@
 package kube
 
 import (
-	"bytes"
 	"context"
-	"errors"
-	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
-	"syscall"
 	"time"
+
+	"etched.local/compat-tests/support/harness"
 )
 
 // Said is what a run of kubectl printed and how it ended.
@@ -64,13 +62,6 @@ func (c *Case) kubectlWithin(limit time.Duration, input string, args ...string) 
 	// Without the kubeconfig and the settings of the user who runs the tests.
 	command.Env = []string{"HOME=" + c.dir, "PATH=" + os.Getenv("PATH"), "KUBECONFIG=/dev/null"}
 	command.Stdin = strings.NewReader(input)
-	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	var out, errs bytes.Buffer
-	command.Stdout, command.Stderr = &out, &errs
-	err := command.Run()
-	var exit *exec.ExitError
-	if err != nil && !errors.As(err, &exit) {
-		c.Fatal(fmt.Errorf("kubectl: %w", err))
-	}
-	return Said{command.ProcessState.ExitCode(), out.String(), errs.String()}
+	stdout, stderr, code := harness.Execute(c, command)
+	return Said{code, stdout, stderr}
 }

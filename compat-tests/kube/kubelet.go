@@ -11,7 +11,6 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -35,7 +34,7 @@ type kubelet struct {
 	// first is the root folder of the first node.
 	first string
 	// running has the process of each manifest, and started and mirrored the text that was last seen.
-	running           map[string]*process
+	running           map[string]*daemon
 	started, mirrored map[string]string
 	api               *Apiserver
 }
@@ -44,7 +43,7 @@ type kubelet struct {
 func startKubelet(t testing.TB, number int, root, first string) {
 	k := &kubelet{
 		TB: t, name: fmt.Sprint("node-", number), root: root, loopback: fmt.Sprint("127.0.0.", number), first: first,
-		running: map[string]*process{}, started: map[string]string{}, mirrored: map[string]string{},
+		running: map[string]*daemon{}, started: map[string]string{}, mirrored: map[string]string{},
 	}
 	done := make(chan struct{})
 	go func() {
@@ -59,7 +58,7 @@ func startKubelet(t testing.TB, number int, root, first string) {
 		<-done
 		for name, p := range k.running {
 			if t.Failed() {
-				t.Logf("the last lines of %s on %s:\n%s", name, k.name, p.LogTail(8))
+				t.Logf("the last lines of %s on %s:\n%s", name, k.name, p.log.Tail(8))
 			}
 			p.Kill()
 		}
@@ -74,7 +73,7 @@ func (k *kubelet) follow(name string) {
 	if yaml.Unmarshal(text, &pod) != nil {
 		return // it is being written
 	}
-	if p := k.running[name]; k.started[name] != string(text) || p != nil && !p.alive() && !p.cmd.ProcessState.Success() {
+	if p := k.running[name]; k.started[name] != string(text) || p != nil && !p.run.Alive() && !p.run.State().Success() {
 		k.started[name] = string(text)
 		k.replace(name, listAt(pod, "spec", "containers"))
 	}
@@ -86,18 +85,14 @@ func (k *kubelet) follow(name string) {
 // replace ends the process of a manifest, and starts the command of its container if it has one.
 func (k *kubelet) replace(name string, containers []Object) {
 	if old := k.running[name]; old != nil {
-		_ = old.cmd.Process.Signal(syscall.SIGTERM)
-		select {
-		case <-old.done:
-		case <-time.After(stopDeadline):
-			old.Kill()
-		}
+		old.run.Stop(stopDeadline)
+		old.Kill()
 		delete(k.running, name)
 	}
 	if len(containers) == 0 {
 		return
 	}
-	p := &process{logFile: filepath.Join(k.root, name+".log"), env: []string{}}
+	p := &daemon{env: []string{}}
 	switch {
 	case name == "etcd" && strings.HasPrefix(textAt(containers[0], "image"), dropIn):
 		p.program = harness.Binary("etched")

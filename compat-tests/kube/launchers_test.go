@@ -32,27 +32,24 @@ func followRecipe(t *testing.T, heading, launcher string) string {
 	shell := exec.Command("sh", "-ec", recipe+"command -v etcd")
 	shell.Dir = t.TempDir()
 	shell.Env = []string{"PATH=" + bin + ":" + os.Getenv("PATH")}
-	output, err := shell.CombinedOutput()
-	require.NoError(t, err, "%s", output)
-	path, rest, _ := strings.Cut(strings.TrimSpace(string(output)), "\n")
+	path, rest, _ := strings.Cut(strings.TrimSpace(harness.MustRun(t, shell)), "\n")
 	require.Equal(t, filepath.Join(bin, "etcd"), rest)
 	require.True(t, os.SameFile(need(os.Stat(path)), need(os.Stat(harness.Binary("etched")))), path)
 	return path
 }
 
 // launchStore starts a program with envtest's flags, and waits as envtest does.
-func launchStore(t *testing.T, path, client, peer string) *process {
+func launchStore(t *testing.T, path, client, peer string) *daemon {
 	t.Helper()
-	store := &process{program: path, logFile: filepath.Join(t.TempDir(), "store.log"), flags: []string{
+	store := &daemon{program: path, flags: []string{
 		"--advertise-client-urls=http://" + client, "--data-dir=" + t.TempDir(), "--listen-client-urls=http://" + client,
 		"--listen-peer-urls=http://" + peer, "--unsafe-no-fsync=true",
 	}}
 	require.NoError(t, store.launch())
 	t.Cleanup(store.Kill)
 	harness.Within(t, Deadline, "a healthy store", func() bool {
-		require.True(t, store.alive(), store.Log())
-		response, err := http.Get("http://" + client + "/health")
-		return err == nil && response.Body.Close() == nil && response.StatusCode == http.StatusOK
+		require.True(t, store.run.Alive(), store.Log())
+		return harness.HTTPStatus("http://"+client+"/health") == http.StatusOK
 	})
 	return store
 }

@@ -25,7 +25,7 @@ func (c *Case) holder() (identity string, transitions float64) {
 }
 
 // awaitOther waits until another than this leads, and says which controller-manager that is.
-func (c *Case) awaitOther(than string) (leader *process, identity string) {
+func (c *Case) awaitOther(than string) (leader *daemon, identity string) {
 	c.Helper()
 	c.Finally("another controller-manager leads", func() bool {
 		identity, _ = c.holder()
@@ -34,7 +34,7 @@ func (c *Case) awaitOther(than string) (leader *process, identity string) {
 	// The one that reports it in its present run. The earlier ones were killed, and may have restarted.
 	c.Finally("it knows", func() bool {
 		for _, manager := range c.Managers {
-			if manager.alive() && strings.Contains(manager.LogOfRun(), "Successfully acquired lease") {
+			if manager.run.Alive() && strings.Contains(manager.LogOfRun(), "Successfully acquired lease") {
 				leader = manager
 			}
 		}

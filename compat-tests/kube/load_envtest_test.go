@@ -30,8 +30,7 @@ type envtestSuite struct {
 func buildEnvtestSuite(t *testing.T) envtestSuite {
 	t.Helper()
 	suite := envtestSuite{binary: filepath.Join(t.TempDir(), "controller.test"), assets: t.TempDir()}
-	output, err := exec.Command("go", "-C", envtestModule, "test", "-c", "-o", suite.binary, ".").CombinedOutput()
-	require.NoError(t, err, "%s", output)
+	harness.RunProgram(t, "go", "-C", envtestModule, "test", "-c", "-o", suite.binary, ".")
 	for name, path := range map[string]string{
 		"etcd": harness.Binary("etcd"), "kube-apiserver": program("kube-apiserver"), "kubectl": program("kubectl"),
 	} {

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"etched.local/compat-tests/support/harness"
+	"etched.local/compat-tests/support/process"
 )
 
 var readsFor = flag.Duration("reads-for", 20*time.Second, "the length of each phase with independent readers")
@@ -238,12 +239,12 @@ func (b *readsBench) readDuringWrites(phase string, paths []string, write func(e
 
 func (b *readsBench) storeCPU() (seconds float64) {
 	for _, member := range b.Members {
-		seconds += cpuSeconds(b.T, member.Pid())
+		seconds += need(process.CPUSeconds(member.Pid()))
 	}
 	return seconds
 }
 
-func (b *readsBench) apiserverCPU() float64 { return cpuSeconds(b.T, b.Apiserver().cmd.Process.Pid) }
+func (b *readsBench) apiserverCPU() float64 { return need(process.CPUSeconds(b.Apiserver().run.Pid())) }
 
 // atRandomIntervals calls `work` until `end`, at exponentially distributed intervals.
 func atRandomIntervals(perSecond float64, end time.Time, work func()) {

@@ -4,18 +4,16 @@ package kube
 
 import (
 	"fmt"
-	"os"
 	"slices"
 	"strconv"
-	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
-)
 
-// ticksPerSecond is the unit of times in /proc/PID/stat; Linux fixes it for users.
-const ticksPerSecond = 100
+	"etched.local/compat-tests/support/harness"
+	"etched.local/compat-tests/support/process"
+)
 
 // phaseResult is what a phase says of itself.
 type phaseResult struct {
@@ -37,38 +35,13 @@ type phaseMeter struct {
 // startMeter begins a phase: the peak of the process's memory counts from now on.
 func startMeter(t *testing.T, pid int) phaseMeter {
 	t.Helper()
-	// 5 sets the peak back to what is resident now.
-	require.NoError(t, os.WriteFile(fmt.Sprintf("/proc/%d/clear_refs", pid), []byte("5"), 0))
-	return phaseMeter{pid: pid, cpu: cpuSeconds(t, pid), began: time.Now()}
+	require.NoError(t, process.ResetPeakMemory(pid))
+	return phaseMeter{pid: pid, cpu: need(process.CPUSeconds(pid)), began: time.Now()}
 }
 
 func (m phaseMeter) stop(t *testing.T) cost {
 	t.Helper()
-	return cost{time.Since(m.began).Seconds(), cpuSeconds(t, m.pid) - m.cpu, peakMiB(t, m.pid)}
-}
-
-func cpuSeconds(t *testing.T, pid int) float64 {
-	t.Helper()
-	text := string(need(os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))))
-	// The second field, a name in parentheses, may hold spaces; user and system time are the 14th and 15th.
-	var user, system float64
-	fields := strings.Fields(text[strings.LastIndexByte(text, ')')+1:])
-	need(fmt.Sscan(fields[11], &user))
-	need(fmt.Sscan(fields[12], &system))
-	return (user + system) / ticksPerSecond
-}
-
-func peakMiB(t *testing.T, pid int) float64 {
-	t.Helper()
-	for line := range strings.Lines(string(need(os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))))) {
-		if rest, found := strings.CutPrefix(line, "VmHWM:"); found {
-			var kibibytes float64
-			need(fmt.Sscan(rest, &kibibytes))
-			return kibibytes / 1024
-		}
-	}
-	t.Fatal("no VmHWM")
-	return 0
+	return cost{time.Since(m.began).Seconds(), need(process.CPUSeconds(m.pid)) - m.cpu, float64(harness.MemoryBytes(t, m.pid, "VmHWM")) / (1 << 20)}
 }
 
 // Phases with targets of their own.

@@ -3,7 +3,6 @@ package kube
 import (
 	"fmt"
 	"net/http"
-	"os/exec"
 	"strconv"
 	"testing"
 	"time"
@@ -33,12 +32,7 @@ func (c *moving) move() {
 	if s.Kind == harness.Etcd {
 		s.Kind = harness.Etched // takes the directory over
 	} else {
-		out := s.DataDir + ".etcd"
-		command := exec.Command(harness.Binary("etchedutl"), "migrate", "--to", "etcd", "--data-dir", s.DataDir, "--out-dir", out)
-		if output, err := command.CombinedOutput(); err != nil {
-			c.Fatalf("%v\n%s", err, output)
-		}
-		s.Kind, s.DataDir = harness.Etcd, out
+		s.ConvertToEtcd(c)
 	}
 	s.Restart(c)
 	c.tell("%s ended after %.2f s, %s served %.2f s later", from, ended.Sub(began).Seconds(), s.Kind, time.Since(ended).Seconds())

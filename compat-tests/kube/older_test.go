@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
 	"testing"
@@ -34,13 +33,6 @@ func onEtcd35(t *testing.T, release harness.Kind, options Options, body func(c *
 	options.StoreFlags = append(options.StoreFlags, "--experimental-initial-corrupt-check=true", "--snapshot-count=10000")
 	t.Parallel()
 	onEach(t, []harness.Kind{release}, body, func(t *testing.T, kind harness.Kind) *Cluster { return start(t, kind, options) })
-}
-
-func (c *Case) run(program string, args ...string) string {
-	c.Helper()
-	output, err := exec.Command(harness.Binary(program), args...).CombinedOutput()
-	require.NoError(c, err, "%s", output)
-	return string(output)
 }
 
 //test:long
@@ -81,7 +73,7 @@ func moveInAndBack(t *testing.T, release harness.Kind, founders int) {
 			if s.Kind == release {
 				s.Kind = harness.Etched
 			} else {
-				c.run("etchedutl", "migrate", "--to", string(etcd35), "--in-place", "--data-dir", s.DataDir)
+				harness.RunTool(c, "etchedutl", "migrate", "--to", string(etcd35), "--in-place", "--data-dir", s.DataDir)
 				s.Kind = release
 			}
 			s.Restart(c)
@@ -120,7 +112,7 @@ func TestRehearsalOfApiserverLogOnEtcd35FindsNoDifference(t *testing.T) {
 		c.Must(http.StatusOK, http.MethodDelete, c.ConfigMaps(ownName(0)), nil)
 		c.Apiserver().Kill()
 		c.Store.Stop(c)
-		report := c.run("etchedutl", "migrate", "--rehearse", snapshot.Name(), "--data-dir", c.Store.DataDir)
+		report := harness.RunTool(c, "etchedutl", "migrate", "--rehearse", snapshot.Name(), "--data-dir", c.Store.DataDir)
 		require.Regexp(c, `(?s)Result: equal.*compaction \d.*lease \d.*transaction \d\d`, report)
 		c.Log(report)
 		c.ForgiveComplaints() // the compaction was not the apiserver's

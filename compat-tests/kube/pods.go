@@ -15,7 +15,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 
 	"etched.local/compat-tests/support/harness"
 )
@@ -35,7 +34,7 @@ type pods struct {
 	*testing.T
 	dir     string
 	objects []Object
-	running [podsMax]*process
+	running [podsMax]*daemon
 	// values are what put has written.
 	values []string
 }
@@ -114,26 +113,18 @@ func (p *pods) start(numbers ...int) {
 		require.Equal(p, []any{"etched"}, at(container(set), "command"))
 		environment, _ := p.environment(set, podName(number), podAddress(number), p.volume(number))
 		environment = append(environment, harness.NonrootVariables(p)...)
-		p.running[number] = p.launch(podName(number), &process{program: harness.Binary("etched"), env: environment})
+		p.running[number] = p.launch(podName(number), &daemon{program: harness.Binary("etched"), env: environment})
 	}
 }
 
 // launch starts a process that ends with the test.
-func (p *pods) launch(name string, one *process) *process {
+func (p *pods) launch(name string, one *daemon) *daemon {
 	p.Helper()
-	one.logFile = filepath.Join(p.dir, name+".log")
-	require.NoError(p, one.launch())
-	p.Cleanup(func() {
-		if p.Failed() {
-			p.Logf("the last lines of %s:\n%s", name, one.LogTail(10))
-		}
-		one.Kill()
-	})
-	return one
+	return one.launchFor(p, name)
 }
 
 // backUp starts the pod of the backup, and returns its process and the folder of its volume.
-func (p *pods) backUp() (*process, string) {
+func (p *pods) backUp() (*daemon, string) {
 	p.Helper()
 	name := fullName + "-backup"
 	folder := filepath.Join(p.dir, name)
@@ -141,7 +132,7 @@ func (p *pods) backUp() (*process, string) {
 }
 
 // tool is the process of a pod that runs etchedutl. It is not started yet.
-func (p *pods) tool(owner Object, data string) *process {
+func (p *pods) tool(owner Object, data string) *daemon {
 	p.Helper()
 	environment, places := p.environment(owner, textAt(owner, "metadata", "name"), "127.0.0.1", data)
 	var words []string
@@ -152,7 +143,7 @@ func (p *pods) tool(owner Object, data string) *process {
 		}
 	}
 	require.Equal(p, "etchedutl", words[0])
-	return &process{program: harness.Binary("etchedutl"), flags: words[1:], env: environment}
+	return &daemon{program: harness.Binary("etchedutl"), flags: words[1:], env: environment}
 }
 
 // environment is what the container gets. The process has no file system and no network of its own, so its address and its
@@ -214,7 +205,7 @@ func (p *pods) awaitReady(numbers ...int) {
 	kubelet := http.Client{Timeout: 5 * time.Second}
 	for _, number := range numbers {
 		harness.Within(p, Deadline, podName(number)+" is ready", func() bool {
-			require.True(p, p.running[number].alive(), "%s has ended", podName(number))
+			require.True(p, p.running[number].run.Alive(), "%s has ended", podName(number))
 			answer, err := kubelet.Get("http://" + podAddress(number) + ":2381" + textAt(probe, "path"))
 			if err != nil {
 				return false
@@ -229,18 +220,14 @@ func (p *pods) awaitReady(numbers ...int) {
 func (p *pods) client(user, password string) *clientv3.Client {
 	p.Helper()
 	config := clientv3.Config{
-		Endpoints: []string{"http://" + fullName + ".default.svc:2379"}, Username: user, Password: password,
-		DialTimeout: Deadline, Logger: zap.NewNop(),
+		Endpoints: []string{"http://" + fullName + ".default.svc:2379"}, Username: user, Password: password, DialTimeout: Deadline,
 	}
 	if authority, err := os.ReadFile(filepath.Join(p.secret(fullName+"-client-tls"), "ca.crt")); err == nil {
 		config.TLS = &tls.Config{RootCAs: x509.NewCertPool()}
 		require.True(p, config.TLS.RootCAs.AppendCertsFromPEM(authority))
 		config.Endpoints[0] = strings.Replace(config.Endpoints[0], "http:", "https:", 1)
 	}
-	client, err := clientv3.New(config)
-	require.NoError(p, err)
-	p.Cleanup(func() { client.Close() })
-	return client
+	return harness.NewClient(p, config)
 }
 
 // context ends at the deadline of one call.

@@ -37,7 +37,7 @@ func TestAStoreOfTheChartGrowsFromOneMemberToThree(t *testing.T) {
 		p.put(client, "with "+podName(2))
 		require.Len(t, need(client.MemberList(p.context())).Members, 3)
 		harness.WithinSlowly(t, Deadline, "the last key is in the backup", func() bool {
-			require.True(t, backup.alive(), "the backup has ended")
+			require.True(t, backup.run.Alive(), "the backup has ended")
 			said, _ := exec.Command(harness.Binary("etchedutl"), "backup", "history", "with "+podName(2), "--from", filepath.Join(folder, "store")).Output()
 			return len(said) > 0
 		})
@@ -71,7 +71,7 @@ func TestAStoreOfTheChartSurvivesAnUpgradeAndALostVolume(t *testing.T) {
 		require.NoError(t, os.RemoveAll(p.volume(1)))
 		p.start(1)
 		select {
-		case <-p.running[1].done:
+		case <-p.running[1].run.Exited():
 			require.Contains(t, p.running[1].LogOfRun(), "has already been bootstrapped")
 		case <-time.After(Deadline):
 			t.Fatal("a member without its data runs")
@@ -133,7 +133,7 @@ func TestMembersThatAreAddedByTheirNumberAloneMakeNoSecondStore(t *testing.T) {
 		p.start(1, 2)
 		for _, number := range []int{1, 2} {
 			select {
-			case <-p.running[number].done:
+			case <-p.running[number].run.Exited():
 				require.Contains(t, p.running[number].LogOfRun(), "another cluster already runs")
 			case <-time.After(Deadline):
 				t.Fatalf("%s runs", podName(number))

@@ -1,28 +1,30 @@
 package kube
 
 import (
+	"cmp"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"runtime"
 	"strings"
-	"syscall"
 	"testing"
-	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"etched.local/compat-tests/support/process"
 )
 
-// process is one running program of Kubernetes, with a log that outlives its runs.
-type process struct {
+// daemon is a program that can be started again, with a log that outlives its runs.
+type daemon struct {
 	// program is one of Kubernetes's, or a path.
 	program string
 	flags   []string
 	// env replaces the environment of the tests, unless it is nil.
-	env     []string
-	logFile string
+	env []string
+	run *process.Process
+	log *process.Log
 	// logBefore is how long the log was when the last run began.
 	logBefore int
-	cmd       *exec.Cmd
-	done      chan struct{}
 }
 
 // program is the path of one of Kubernetes's programs: from KUBE_APISERVER_BIN, KUBECTL_BIN and so on,
@@ -36,75 +38,50 @@ func program(name string) string {
 }
 
 // launch starts the process without waiting for it to be ready.
-func (p *process) launch() error {
-	log, err := os.OpenFile(p.logFile, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
-	if err != nil {
-		return err
-	}
-	defer log.Close()
+func (p *daemon) launch() (err error) {
+	p.log = cmp.Or(p.log, &process.Log{})
 	p.logBefore = len(p.Log())
 	path := p.program
 	if !filepath.IsAbs(path) {
 		path = program(path)
 	}
-	p.cmd = exec.Command(path, p.flags...)
-	p.cmd.Env = p.env
-	p.cmd.Stdout, p.cmd.Stderr = log, log
-	p.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	if err := p.cmd.Start(); err != nil {
-		p.cmd = nil
-		return err
-	}
-	p.done = make(chan struct{})
-	go func(cmd *exec.Cmd, done chan struct{}) {
-		_ = cmd.Wait()
-		close(done)
-	}(p.cmd, p.done)
-	return nil
+	cmd := exec.Command(path, p.flags...)
+	cmd.Env = p.env
+	p.run, err = process.Start(cmd, p.log)
+	return err
 }
 
-func (p *process) alive() bool {
-	select {
-	case <-p.done:
-		return false
-	default:
-		return true
-	}
+// launchFor is launch for a daemon that ends with the test. A failed test shows the end of its log.
+func (p *daemon) launchFor(t testing.TB, name string) *daemon {
+	t.Helper()
+	require.NoError(t, p.launch())
+	t.Cleanup(func() {
+		if t.Failed() {
+			t.Logf("the last lines of %s:\n%s", name, p.log.Tail(15))
+		}
+		p.Kill()
+	})
+	return p
 }
 
-// Kill ends the process with SIGKILL and waits for its end.
-func (p *process) Kill() {
-	if p.cmd != nil {
-		_ = p.cmd.Process.Kill()
-		<-p.done
-	}
-}
+// Kill ends the last run with SIGKILL and waits for its end.
+func (p *daemon) Kill() { p.run.Kill() }
 
 // Stop ends the process with SIGTERM and waits for its end.
-func (p *process) Stop(t testing.TB) {
+func (p *daemon) Stop(t testing.TB) {
 	t.Helper()
-	_ = p.cmd.Process.Signal(syscall.SIGTERM)
-	select {
-	case <-p.done:
-	case <-time.After(stopDeadline):
-		t.Fatalf("%s does not end on SIGTERM\n%s", p.program, p.LogTail(20))
+	if !p.run.Stop(stopDeadline) {
+		t.Fatalf("%s does not end on SIGTERM\n%s", p.program, p.log.Tail(20))
 	}
 }
 
 // Log is all that its runs have written so far.
-func (p *process) Log() string {
-	content, err := os.ReadFile(p.logFile)
-	if err != nil {
+func (p *daemon) Log() string {
+	if p.log == nil {
 		return ""
 	}
-	return string(content)
+	return p.log.String()
 }
 
 // LogOfRun is what the last run has written so far.
-func (p *process) LogOfRun() string { return p.Log()[p.logBefore:] }
-
-// LogTail is the last lines of the log.
-func (p *process) LogTail(lines int) string {
-	all := strings.Split(strings.TrimRight(p.Log(), "\n"), "\n")
-	return strings.Join(all[max(0, len(all)-lines):], "\n")
-}
+func (p *daemon) LogOfRun() string { return p.Log()[p.logBefore:] }

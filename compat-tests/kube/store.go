@@ -1,13 +1,12 @@
 package kube
 
 import (
-	"io"
-	"net/http"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
+
+	"etched.local/compat-tests/support/harness"
 )
 
 // Prefix under which an apiserver keeps everything, unless told otherwise.
@@ -16,17 +15,11 @@ const defaultPrefix = "/registry/"
 // StoreClient is a client of the store itself, to see what the apiserver did there.
 func (c *Case) StoreClient() *clientv3.Client {
 	c.Helper()
-	config := clientv3.Config{
-		Endpoints: []string{c.Store.Client}, DialTimeout: Deadline, Logger: zap.NewNop(),
-		DialKeepAliveTime: 30 * time.Second,
-	}
+	config := clientv3.Config{Endpoints: []string{c.Store.Client}, DialKeepAliveTime: 30 * time.Second}
 	if c.options.Secured {
 		config.TLS = c.keys.store.Trusting(c, c.client)
 	}
-	client, err := clientv3.New(config)
-	require.NoError(c, err)
-	c.Cleanup(func() { client.Close() })
-	return client
+	return harness.NewClient(c, config)
 }
 
 // ExpectEqualHashes compares the members at the current revision, unless they have compacted different revisions.
@@ -53,10 +46,7 @@ func (c *Case) ExpectEqualHashes() {
 // StoreMetric adds up the samples of one of the store's metrics.
 func (c *Case) StoreMetric(name string, labels ...string) float64 {
 	c.Helper()
-	response, err := http.Get(c.Store.URL() + "/metrics")
-	require.NoError(c, err)
-	defer response.Body.Close()
-	return sumOf(need(io.ReadAll(response.Body)), name, labels)
+	return sumOf([]byte(c.Store.Metrics(c)), name, labels)
 }
 
 // Metric adds up the samples of one of the apiserver's metrics.

@@ -15,6 +15,7 @@ import (
 
 	"etched.local/compat-tests/robust/promises"
 	"etched.local/compat-tests/support/harness"
+	"etched.local/compat-tests/support/process"
 	"etched.local/compat-tests/support/relay"
 )
 
@@ -91,22 +92,17 @@ func (c *cluster) prepare(k kind) (*member, error) {
 	return m, err
 }
 
-// initial is the value of --initial-cluster.
-func (c *cluster) initial() string {
-	var initial []string
-	for _, other := range c.members {
-		initial = append(initial, other.name+"="+other.advertised())
-	}
-	return strings.Join(initial, ",")
+// settings are those of a member in the cluster as it is now.
+func (c *cluster) settings(m *member) *process.Member {
+	settings := m.AsMember()
+	settings.InitialCluster = process.InitialCluster(c.members...)
+	return settings
 }
 
-func (c *cluster) configure(m *member, existing string) {
-	m.flags = append([]string{
-		"--name", m.name, "--data-dir", m.data(),
-		"--listen-client-urls", "http://" + m.client, "--advertise-client-urls", "http://" + m.client,
-		"--listen-peer-urls", "http://" + m.peer, "--initial-advertise-peer-urls", m.advertised(),
-		"--initial-cluster", c.initial(), "--initial-cluster-state", existing,
-	}, c.plan.allFlags()...)
+func (c *cluster) configure(m *member, state string) {
+	settings := c.settings(m)
+	settings.State = state
+	m.flags = settings.Flags(c.plan.allFlags()...)
 	if c.plan.Names {
 		m.flags = append(m.flags, "--listen-peer-urls", "https://"+m.peer, "--peer-client-cert-auth",
 			"--peer-cert-file", c.fileOf(m, "peer.crt"), "--peer-key-file", c.fileOf(m, "peer.key"),

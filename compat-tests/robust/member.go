@@ -4,9 +4,7 @@ import (
 	"context"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -91,6 +89,12 @@ func (m *member) advertised() string {
 	return "http://" + m.proxy.Address
 }
 
+// AsMember has the present addresses, which faults can change.
+func (m *member) AsMember() *process.Member {
+	return &process.Member{Name: m.name, DataDir: m.data(), ClientURL: "http://" + m.client,
+		PeerURL: m.advertised(), ListenPeerURL: "http://" + m.peer}
+}
+
 func (m *member) data() string { return filepath.Join(m.dir, "disk", "data") }
 
 // connect makes a client that comes again soon after its server does.
@@ -131,20 +135,18 @@ func (m *member) launch(all programs) error {
 		return err
 	}
 	defer log.Close()
-	command := slices.Concat(m.wrapper, []string{all.of(m.kind)}, flagsOf(m.kind, m.flags))
-	cmd := exec.Command(command[0], command[1:]...)
+	server := process.Server{Wrapper: m.wrapper, Program: all.of(m.kind), Output: log}
 	if all.clock != "" {
-		cmd.Env = append(os.Environ(), "LD_PRELOAD="+all.clock, "CLOCK_SHIFT="+m.clock())
+		server.Env = []string{"LD_PRELOAD=" + all.clock, "CLOCK_SHIFT=" + m.clock()}
 	}
 	if redirects(m.plan.Seed) {
-		cmd.Env = append(cmd.Environ(), redirectVariable)
+		server.Env = append(server.Env, redirectVariable)
 	}
-	start := (*exec.Cmd).Start
 	if m.disk != nil {
-		start = m.disk.Start
+		server.Disk = m.disk.Disk
 	}
 	m.killed = false
-	m.run, err = process.StartBy(start, cmd, log)
+	m.run, err = server.Start(flagsOf(m.kind, m.flags))
 	return err
 }
 

@@ -18,6 +18,7 @@ import (
 	"golang.org/x/net/dns/dnsmessage"
 
 	"etched.local/compat-tests/support/harness"
+	"etched.local/compat-tests/support/process"
 )
 
 // withNames is the name of such rounds for -only.
@@ -109,10 +110,7 @@ func (c *cluster) announce() {
 
 func (c *cluster) runClusterCommand(args ...string) error {
 	args = slices.Concat([]string{"cluster"}, args, []string{"--dir", filepath.Join(c.dir, "cluster")})
-	if output, err := exec.Command(c.programs.tool, args...).CombinedOutput(); err != nil {
-		return fmt.Errorf("etchedutl %v: %w: %s", args, err, output)
-	}
-	return nil
+	return errorOnly(process.Run(exec.Command(c.programs.tool, args...)))
 }
 
 func (c *cluster) fileOf(m *member, name string) string {

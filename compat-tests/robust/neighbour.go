@@ -19,6 +19,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"etched.local/compat-tests/robust/promises"
+	"etched.local/compat-tests/support/process"
 )
 
 // neighbour is a kind of second cluster.
@@ -112,10 +113,9 @@ func (n neighbour) start(c *cluster, names []string, snapshot string) error {
 	for _, m := range c.members {
 		c.configure(m, "new")
 		if n.restored {
-			restore := slices.Concat(m.wrapper, []string{c.programs.tool, "snapshot", "restore", snapshot, "--name", m.name,
-				"--data-dir", m.data(), "--initial-cluster", c.initial(), "--initial-advertise-peer-urls", m.advertised()})
-			if output, err := exec.Command(restore[0], restore[1:]...).CombinedOutput(); err != nil {
-				return fmt.Errorf("etchedutl snapshot restore: %w: %s", err, output)
+			restore := slices.Concat(m.wrapper, []string{c.programs.tool, "snapshot", "restore", snapshot}, c.settings(m).Identity())
+			if _, err := process.Run(exec.Command(restore[0], restore[1:]...)); err != nil {
+				return err
 			}
 		}
 		if err := m.start(c.programs); err != nil {

@@ -4,13 +4,11 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"io"
 	"os"
 	"path/filepath"
 	"slices"
 
-	bolt "go.etcd.io/bbolt"
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"etched.local/compat-tests/support/harness"
 )
 
 // hashBytes end a snapshot: the hash of everything before them.
@@ -45,21 +43,7 @@ func (c *cluster) sameTables() error {
 }
 
 func (m *member) snapshot(ctx context.Context) ([]byte, error) {
-	snapshot, err := pb.NewMaintenanceClient(m.kv.ActiveConnection()).Snapshot(ctx, &pb.SnapshotRequest{})
-	if err != nil {
-		return nil, err
-	}
-	var bytes []byte
-	for {
-		part, err := snapshot.Recv()
-		if err == io.EOF {
-			return bytes, nil
-		}
-		if err != nil {
-			return nil, err
-		}
-		bytes = append(bytes, part.Blob...)
-	}
+	return harness.DownloadSnapshot(ctx, m.kv.ActiveConnection())
 }
 
 // tables are the rows in a snapshot of this member, by table and key.
@@ -80,26 +64,19 @@ func (c *cluster) tables(ctx context.Context, m *member) (map[string]string, err
 }
 
 func readTables(path string) (map[string]string, error) {
-	db, err := bolt.Open(path, 0o600, &bolt.Options{ReadOnly: true})
-	if err != nil {
-		return nil, err
-	}
-	defer db.Close()
+	tables, err := harness.ReadRows(path)
 	rows := map[string]string{}
-	err = db.View(func(tx *bolt.Tx) error {
-		return tx.ForEach(func(table []byte, bucket *bolt.Bucket) error {
-			return bucket.ForEach(func(key, value []byte) error {
-				name := string(table) + "/" + string(key)
-				if name == "meta/confState" {
-					value = sortedVoters(value)
-				}
-				if !ownRows[name] {
-					rows[name] = string(value)
-				}
-				return nil
-			})
-		})
-	})
+	for table, values := range tables {
+		for key, value := range values {
+			name := table + "/" + key
+			if name == "meta/confState" {
+				value = string(sortedVoters([]byte(value)))
+			}
+			if !ownRows[name] {
+				rows[name] = value
+			}
+		}
+	}
 	return rows, err
 }
 

@@ -130,16 +130,12 @@ func value(seed, size int) []byte {
 	return bytes
 }
 
-func putOp(put *pb.PutRequest) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}}
-}
-
 // fill writes keys in a random order, so that neighbours lie apart in the store's file.
 func (f *fixture) fill(prefix string, keys, valueSize int, lease int64) {
 	for numbers := range slices.Chunk(rand.New(rand.NewPCG(1, 1)).Perm(keys), 100) {
 		txn := &pb.TxnRequest{}
 		for _, n := range numbers {
-			txn.Success = append(txn.Success, putOp(&pb.PutRequest{Key: key(prefix, n), Value: value(n, valueSize), Lease: lease}))
+			txn.Success = append(txn.Success, harness.OpPutWith(&pb.PutRequest{Key: key(prefix, n), Value: value(n, valueSize), Lease: lease}))
 		}
 		mustCall(f, f.Txn, txn)
 	}

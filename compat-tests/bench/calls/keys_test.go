@@ -6,6 +6,8 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
+
+	"etched.local/compat-tests/support/harness"
 )
 
 const (
@@ -79,7 +81,7 @@ var keyGroups = []group{
 var (
 	get  = repeatRequest((*fixture).Range, &pb.RangeRequest{Key: key(pods, 0)})
 	puts = txnOf(func(t *pb.TxnRequest, k []byte) {
-		t.Success = append(t.Success, putOp(&pb.PutRequest{Key: k, Value: value(0, 256)}))
+		t.Success = append(t.Success, harness.OpPutWith(&pb.PutRequest{Key: k, Value: value(0, 256)}))
 	})
 )
 
@@ -150,7 +152,7 @@ func nested(f *fixture) step {
 		inner := &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: txn}}
 		txn = &pb.TxnRequest{
 			Compare: []*pb.Compare{{Key: key(f.callPrefix(0), n)}},
-			Success: []*pb.RequestOp{putOp(&pb.PutRequest{Key: key(pods, n)}), inner},
+			Success: []*pb.RequestOp{harness.OpPutWith(&pb.PutRequest{Key: key(pods, n)}), inner},
 		}
 	}
 	return succeeds(txn)(f)

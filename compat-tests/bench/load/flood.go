@@ -73,7 +73,7 @@ func runQuiet(ctx context.Context, b *bench) error {
 		return err
 	}
 	for _, pid := range b.pids {
-		peak, err := memoryOf(pid, "VmHWM:")
+		peak, err := memoryOf(pid, "VmHWM")
 		if err != nil {
 			return err
 		}

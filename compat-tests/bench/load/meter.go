@@ -3,16 +3,16 @@ package main
 import (
 	"fmt"
 	"io/fs"
-	"os"
 	"path/filepath"
 	"strconv"
 	"strings"
 	"syscall"
 	"time"
+
+	"etched.local/compat-tests/support/process"
 )
 
 // The unit of the times in /proc/PID/stat; Linux fixes it for users.
-const ticksPerSecond = 100
 
 // part is one measured stretch of a command.
 type part struct {
@@ -65,7 +65,7 @@ func (p processes) sum(read func(pid int) (float64, error)) (float64, error) {
 	return all, nil
 }
 
-func (p processes) cpu() (float64, error) { return p.sum(cpuOf) }
+func (p processes) cpu() (float64, error) { return p.sum(process.CPUSeconds) }
 
 func (p processes) memory(field string) (float64, error) {
 	return p.sum(func(pid int) (float64, error) { return memoryOf(pid, field) })
@@ -83,13 +83,12 @@ type meter struct {
 func startMeter(pids processes) (*meter, error) {
 	m := &meter{pids: pids}
 	for _, pid := range pids {
-		// 5 sets the peak back to what is resident now, so that each part has its own.
-		if err := os.WriteFile(fmt.Sprintf("/proc/%d/clear_refs", pid), []byte("5"), 0); err != nil {
+		if err := process.ResetPeakMemory(pid); err != nil {
 			return nil, err
 		}
 	}
 	var err error
-	if m.memory, err = pids.memory("VmRSS:"); err != nil {
+	if m.memory, err = pids.memory("VmRSS"); err != nil {
 		return nil, err
 	}
 	if m.serverCPU, err = pids.cpu(); err != nil {
@@ -122,7 +121,7 @@ func (m *meter) stop(name string, o *outcome) (part, error) {
 		return p, err
 	}
 	p.LoadCPU, p.ServerCPU = own-m.ownCPU, server-m.serverCPU
-	p.MemoryPeak, err = m.pids.memory("VmHWM:")
+	p.MemoryPeak, err = m.pids.memory("VmHWM")
 	return p, err
 }
 
@@ -134,42 +133,10 @@ func ownCPU() (float64, error) {
 	return float64(usage.Utime.Nano()+usage.Stime.Nano()) / 1e9, err
 }
 
-func cpuOf(pid int) (float64, error) { return cpuInStat(fmt.Sprintf("/proc/%d/stat", pid)) }
-
-// cpuInStat reads the CPU seconds of a process or a thread.
-func cpuInStat(path string) (float64, error) {
-	text, err := os.ReadFile(path)
-	if err != nil {
-		return 0, err
-	}
-	// The second field is the program's name in parentheses and may hold spaces; user and system
-	// time are the 14th and 15th.
-	fields := strings.Fields(string(text[strings.LastIndexByte(string(text), ')')+1:]))
-	if len(fields) < 13 {
-		return 0, fmt.Errorf("%s is not as expected", path)
-	}
-	user, err := strconv.ParseFloat(fields[11], 64)
-	if err != nil {
-		return 0, err
-	}
-	system, err := strconv.ParseFloat(fields[12], 64)
-	return (user + system) / ticksPerSecond, err
-}
-
 // memoryOf reads a field of the server's status, in bytes.
 func memoryOf(pid int, field string) (float64, error) {
-	path := fmt.Sprintf("/proc/%d/status", pid)
-	text, err := os.ReadFile(path)
-	if err != nil {
-		return 0, err
-	}
-	for line := range strings.Lines(string(text)) {
-		if rest, found := strings.CutPrefix(line, field); found {
-			kibibytes, err := strconv.ParseFloat(strings.Fields(rest)[0], 64)
-			return kibibytes * 1024, err
-		}
-	}
-	return 0, fmt.Errorf("%s has no %s", path, field)
+	kibibytes, err := process.StatusField(pid, field)
+	return float64(kibibytes << 10), err
 }
 
 // bytesOnDisk adds up the blocks of a folder's files. Ignores a file that is removed at the same time.

@@ -1,10 +1,9 @@
 package main
 
 import (
-	"fmt"
-	"os"
-	"path/filepath"
 	"strings"
+
+	"etched.local/compat-tests/support/process"
 )
 
 // threadTime is the name of a thread without its number, and its CPU time so far.
@@ -19,15 +18,8 @@ type threadTimes map[string]threadTime
 // readThreadTimes leaves out a thread that ends at the same time.
 func readThreadTimes(pid int) threadTimes {
 	times := threadTimes{}
-	tasks, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*", pid))
-	for _, task := range tasks {
-		name, err := os.ReadFile(filepath.Join(task, "comm"))
-		if err != nil {
-			continue
-		}
-		if seconds, err := cpuInStat(filepath.Join(task, "stat")); err == nil {
-			times[task] = threadTime{strings.TrimRight(string(name), "-0123456789 \n"), seconds}
-		}
+	for task, thread := range process.Threads(pid) {
+		times[task] = threadTime{strings.TrimRight(thread.Name, "-0123456789 "), thread.CPUSeconds}
 	}
 	return times
 }
@@ -47,11 +39,11 @@ func (b *bench) meterLeader() (stop func()) {
 		return func() {}
 	}
 	before := readThreadTimes(b.pids[0])
-	processBefore, errBefore := cpuOf(b.pids[0])
+	processBefore, errBefore := process.CPUSeconds(b.pids[0])
 	return func() {
 		// The time of the process includes threads that have ended.
-		if process, err := cpuOf(b.pids[0]); err == nil && errBefore == nil {
-			b.report.Values["CPU seconds of the leader"] = process - processBefore
+		if processAfter, err := process.CPUSeconds(b.pids[0]); err == nil && errBefore == nil {
+			b.report.Values["CPU seconds of the leader"] = processAfter - processBefore
 		}
 		for name, seconds := range readThreadTimes(b.pids[0]).since(before) {
 			b.report.Values["CPU seconds of the leader's thread "+name] = seconds

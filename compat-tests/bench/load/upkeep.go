@@ -157,7 +157,7 @@ func (b *bench) sampleUntil(ctx context.Context, done *atomic.Int64) error {
 	began, tick := time.Now(), time.NewTicker(sampleEvery)
 	defer tick.Stop()
 	for {
-		memory, err := b.pids.memory("VmRSS:")
+		memory, err := b.pids.memory("VmRSS")
 		if err != nil {
 			return err
 		}

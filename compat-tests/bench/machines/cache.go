@@ -26,7 +26,7 @@ func (m *member) evictCache() error {
 	}
 	// The first eviction also writes the dirty pages, which the kernel would not page out.
 	evict := func() error {
-		_, err := disks.Evict(m.dataDirectory())
+		_, err := disks.Evict(m.DataDir)
 		return err
 	}
 	return runSteps(evict, m.pageOutDatabase, evict)
@@ -67,7 +67,7 @@ func (m *member) withMappedCache(work func() error) error {
 	if !m.mapsCache || m.server == "etcd" {
 		return work()
 	}
-	file, err := os.Open(filepath.Join(m.dataDirectory(), "member", "snap", "db"))
+	file, err := os.Open(filepath.Join(m.DataDir, "member", "snap", "db"))
 	if err != nil {
 		return err
 	}

@@ -111,7 +111,7 @@ func replace(old *member, id uint64, spare *member, others []*member) error {
 			return err
 		}),
 		old.withRetries(func() (err error) {
-			added, err = cluster.MemberAdd(ctx, &pb.MemberAddRequest{PeerURLs: []string{spare.peer}, IsLearner: true})
+			added, err = cluster.MemberAdd(ctx, &pb.MemberAddRequest{PeerURLs: []string{spare.PeerURL}, IsLearner: true})
 			return err
 		}),
 		// The new member may ask either of the others, so both must have applied the change.

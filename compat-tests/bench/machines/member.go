@@ -3,13 +3,12 @@
 package main
 
 import (
+	"cmp"
+	"context"
 	"fmt"
 	"math"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"slices"
-	"strings"
 	"syscall"
 	"time"
 
@@ -25,8 +24,9 @@ const startTimeout = 30 * time.Minute
 
 type member struct {
 	*run
-	name, client, peer string
-	releasePorts       func()
+	process.Member
+	client       string
+	releasePorts func()
 	// These three count from the next start, and may be empty.
 	env      []string
 	throttle *throttle
@@ -36,50 +36,32 @@ type member struct {
 	isFilling bool
 
 	process *process.Process
-	log     *process.Log
 	// As in an apiserver, each kind of traffic has its own connection.
 	small, objects, bulk *grpc.ClientConn
 }
 
 func (r *run) newMember(name string) (*member, error) {
 	client, peer, release, err := process.ReservePorts()
-	return &member{run: r, name: name, client: client, peer: "http://" + peer, releasePorts: release, isFilling: true}, err
+	settings := process.Member{Name: name, DataDir: filepath.Join(r.directory, name), ClientURL: "http://" + client, PeerURL: "http://" + peer}
+	return &member{run: r, Member: settings, client: client, releasePorts: release, isFilling: true}, err
 }
-
-func (m *member) dataDirectory() string { return filepath.Join(m.directory, m.name) }
 
 // launch does not wait for the server. `state` is the value of --initial-cluster-state.
 func (m *member) launch(state string, cluster ...*member) (err error) {
-	var initial []string
-	for _, other := range cluster {
-		initial = append(initial, other.name+"="+other.peer)
-	}
-	args := []string{m.program, "--name=" + m.name, "--data-dir=" + m.dataDirectory(), "--quota-backend-bytes=1000000000000",
-		"--listen-client-urls=http://" + m.client, "--advertise-client-urls=http://" + m.client,
-		"--listen-peer-urls=" + m.peer, "--initial-advertise-peer-urls=" + m.peer,
-		"--initial-cluster=" + strings.Join(initial, ","), "--initial-cluster-state=" + state, fmt.Sprint("--unsafe-no-fsync=", m.isFilling)}
+	m.InitialCluster, m.State = process.InitialCluster(cluster...), state
+	server := process.Server{Program: m.program, Env: m.env, Disk: m.syncs}
 	if m.throttle != nil {
-		args = slices.Concat(m.throttle.wrapper(), args)
+		server.Wrapper = m.throttle.wrapper()
 	}
-	command, start := exec.Command(args[0], args[1:]...), (*exec.Cmd).Start
-	command.Env, m.log = append(os.Environ(), m.env...), &process.Log{}
-	if m.syncs != nil {
-		start = m.syncs.Start
-	}
-	m.process, err = process.StartBy(start, command, m.log)
+	m.process, err = server.Start(m.Flags("--quota-backend-bytes=1000000000000", fmt.Sprint("--unsafe-no-fsync=", m.isFilling)))
 	return err
 }
 
 // connect waits until the server is ready.
 func (m *member) connect() (err error) {
-	select {
-	case <-m.log.Shows(process.ReadyLine):
-	case <-m.ctx.Done():
-		return m.ctx.Err()
-	case <-m.process.Exited():
-		return fmt.Errorf("the server has exited:\n%s", m.log.Tail(10))
-	case <-time.After(startTimeout):
-		return fmt.Errorf("the server is not ready:\n%s", m.log.Tail(10))
+	defer context.AfterFunc(m.ctx, m.process.Kill)()
+	if err := m.process.AwaitReady(startTimeout); err != nil {
+		return cmp.Or(m.ctx.Err(), fmt.Errorf("the server does not start: %w:\n%s", err, m.process.Log().Tail(10)))
 	}
 	for _, conn := range []**grpc.ClientConn{&m.small, &m.objects, &m.bulk} {
 		*conn, err = grpc.NewClient("passthrough:///"+m.client, grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -109,14 +91,14 @@ func (m *member) kill() {
 // reboot kills the server, and empties its page cache.
 func (m *member) reboot() error {
 	m.kill()
-	_, err := disks.Evict(m.dataDirectory())
+	_, err := disks.Evict(m.DataDir)
 	return err
 }
 
 func (m *member) remove() error {
 	m.kill()
 	m.releasePorts()
-	return os.RemoveAll(m.dataDirectory())
+	return os.RemoveAll(m.DataDir)
 }
 
 func (m *member) status() (*pb.StatusResponse, error) {
@@ -132,21 +114,15 @@ func (m *member) recordFileSize() error {
 }
 
 // memory is the resident bytes without mapped files, or 0 after an exit.
-func (m *member) memory() (bytes float64) {
-	text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", m.process.Pid()))
-	_, value, _ := strings.Cut(string(text), "RssAnon:")
-	_, _ = fmt.Sscan(value, &bytes)
-	return bytes * 1024
+func (m *member) memory() float64 {
+	kibibytes, _ := process.StatusField(m.process.Pid(), "RssAnon")
+	return float64(kibibytes << 10)
 }
 
 // cpuSeconds is the user and system time of the server, or 0 after an exit.
 func (m *member) cpuSeconds() float64 {
-	text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", m.process.Pid()))
-	var user, system float64
-	if fields := strings.Fields(string(text)); len(fields) > 14 {
-		_, _ = fmt.Sscan(fields[13]+" "+fields[14], &user, &system)
-	}
-	return (user + system) / 100
+	seconds, _ := process.CPUSeconds(m.process.Pid())
+	return seconds
 }
 
 // syncAll keeps the dirty pages of a fill out of the next phase.

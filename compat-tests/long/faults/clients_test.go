@@ -15,7 +15,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
@@ -24,7 +23,6 @@ import (
 	"google.golang.org/grpc/backoff"
 
 	"etched.local/compat-tests/support/harness"
-	"etched.local/compat-tests/support/process"
 )
 
 // client is what each kind can do.
@@ -165,36 +163,17 @@ func watchByNewClient(user account, endpoints ...string) watchFunc {
 
 // startBalancer gives each connection to the next member that accepts it, beginning with `next`. It returns its address.
 func startBalancer(c *cluster, next int) string {
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(c.t, err)
-	c.t.Cleanup(func() { listener.Close() })
 	endpoints := c.clientEndpoints()
-	go func() {
-		for ; ; next++ {
-			caller, err := listener.Accept()
-			if err != nil {
+	var connections atomic.Int32
+	return harness.ServeTCP(c.t, func(caller net.Conn) {
+		first := next + int(connections.Add(1)) - 1
+		for i := range endpoints {
+			if server, err := net.DialTimeout("tcp", endpoints[(first+i)%len(endpoints)], callDeadline); err == nil {
+				harness.Splice(caller, server)
 				return
 			}
-			go forward(caller, endpoints, next)
 		}
-	}()
-	return listener.Addr().String()
-}
-
-func forward(caller net.Conn, endpoints []string, first int) {
-	defer caller.Close()
-	for i := range endpoints {
-		server, err := net.DialTimeout("tcp", endpoints[(first+i)%len(endpoints)], callDeadline)
-		if err != nil {
-			continue
-		}
-		go func() {
-			defer server.Close()
-			_, _ = io.Copy(server, caller)
-		}()
-		_, _ = io.Copy(caller, server)
-		return
-	}
+	})
 }
 
 // startProxy starts the gRPC proxy of etched, also in front of etcd. It returns its address.
@@ -203,13 +182,8 @@ func startProxy(c *cluster) string {
 	cmd := inOwnSession(harness.Binary(string(harness.Etched)), "grpc-proxy", "start", "--listen-addr="+address,
 		"--advertise-client-url="+address, "--endpoints="+strings.Join(c.clientEndpoints(), ","))
 	cmd.Dir = c.t.TempDir()
-	var log process.Log
-	proxy, err := process.Start(cmd, &log)
-	require.NoError(c.t, err)
-	c.t.Cleanup(func() {
-		proxy.Kill()
-		c.save("proxy.log", log.String())
-	})
+	proxy := harness.Background(c.t, cmd)
+	c.t.Cleanup(func() { c.save("proxy.log", proxy.Log().String()) })
 	return address
 }
 
@@ -235,7 +209,7 @@ func (w *workload) startClients() {
 		m.filter("")
 	}
 	w.groups[python].start(interpreter.watch, interpreter)
-	jsonClient := newGatewayClient(c.t, c.target.clientURL, c.user)
+	jsonClient := newGatewayClient(c.t, c.target.ClientURL, c.user)
 	w.groups[gateway].start(jsonClient.watch, jsonClient)
 
 	// From here on the variants keep step, so that their leases are equally old at the fault.

@@ -7,7 +7,6 @@ import (
 	"crypto/x509"
 	"fmt"
 	"net"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -28,12 +27,12 @@ const stepDeadline = 90 * time.Second
 
 type member struct {
 	*host
-	name                           string
-	id                             uint64
-	clientURL, metricsURL, peerURL string
-	volume, dataDir                string
-	// command is the program with its flags, except those of the certificate.
-	command     []string
+	process.Member
+	id                 uint64
+	metricsURL, volume string
+	program            string
+	// flags are added to those of the settings and the certificate.
+	flags       []string
 	certificate harness.Pair
 	// disk is nil unless the row delays syncs.
 	disk    *disks.Disk
@@ -66,24 +65,17 @@ type cluster struct {
 
 func startCluster(t *testing.T, r row, v variant, lockstep *barrier) *cluster {
 	c := &cluster{t: t, row: r, variant: v, lockstep: lockstep, authority: newAuthority(t)}
-	var initial []string
 	for _, name := range r.memberNames() {
-		m := c.newMember(name)
-		c.members, initial = append(c.members, m), append(initial, name+"="+m.peerURL)
+		c.members = append(c.members, c.newMember(name))
 	}
 	for _, m := range c.members {
-		listeners := m.clientURL
+		m.InitialCluster = process.InitialCluster(c.members...)
+		m.flags = []string{"--listen-metrics-urls", m.metricsURL, "--peer-client-cert-auth", "--peer-trusted-ca-file", c.authority.File}
 		if r.hasTLS {
-			listeners += ",https://" + m.tlsEndpoint()
+			m.flags = append(m.flags, "--listen-client-urls", m.ClientURL+",https://"+m.tlsEndpoint(),
+				"--cert-file", m.certificate.CertFile, "--key-file", m.certificate.KeyFile)
 		}
-		m.command = slices.Concat([]string{v.program(), "--name", m.name, "--data-dir", m.dataDir,
-			"--listen-client-urls", listeners, "--advertise-client-urls", m.clientURL, "--listen-metrics-urls", m.metricsURL,
-			"--listen-peer-urls", m.peerURL, "--initial-advertise-peer-urls", m.peerURL,
-			"--initial-cluster", strings.Join(initial, ","),
-			"--peer-client-cert-auth", "--peer-trusted-ca-file", c.authority.File}, v.flags, r.flags)
-		if r.hasTLS {
-			m.command = append(m.command, "--cert-file", m.certificate.CertFile, "--key-file", m.certificate.KeyFile)
-		}
+		m.flags = slices.Concat(m.flags, v.flags, r.flags)
 		m.start()
 	}
 	c.waitUntilAllServe()
@@ -94,9 +86,10 @@ func startCluster(t *testing.T, r row, v variant, lockstep *barrier) *cluster {
 }
 
 func (c *cluster) newMember(name string) *member {
-	m := &member{host: newHost(c.t), name: name, volume: c.t.TempDir()}
-	m.clientURL, m.metricsURL = "http://"+m.endpoint(), "http://"+m.address("clients")+":2381"
-	m.peerURL, m.dataDir = "https://"+m.address("peers")+":2380", filepath.Join(m.volume, "data")
+	m := &member{host: newHost(c.t), program: c.variant.program(), volume: c.t.TempDir()}
+	m.Member = process.Member{Name: name, DataDir: filepath.Join(m.volume, "data"),
+		ClientURL: "http://" + m.endpoint(), PeerURL: "https://" + m.address("peers") + ":2380"}
+	m.metricsURL = "http://" + m.address("clients") + ":2381"
 	m.issueCertificate(c.authority)
 	if c.row.delaysSyncs {
 		m.disk = disks.New()
@@ -132,18 +125,15 @@ func (m *member) start() {
 	if m.process.Alive() {
 		return
 	}
-	command := append(m.inside(m.command...), "--peer-cert-file", m.certificate.CertFile, "--peer-key-file", m.certificate.KeyFile)
-	start := (*exec.Cmd).Start
-	if m.disk != nil {
-		start = m.disk.Start
-	}
+	server := process.Server{Wrapper: inOwnSession(m.inside()...).Args, Program: m.program, Disk: m.disk, Output: &m.log}
 	var err error
-	m.process, err = process.StartBy(start, inOwnSession(command...), &m.log)
+	m.process, err = server.Start(append(m.Flags(m.flags...),
+		"--peer-cert-file", m.certificate.CertFile, "--peer-key-file", m.certificate.KeyFile))
 	require.NoError(m.t, err)
 }
 
 func (m *member) stop() {
-	require.True(m.t, m.process.Stop(stepDeadline), "%s does not exit on SIGTERM", m.name)
+	require.True(m.t, m.process.Stop(stepDeadline), "%s does not exit on SIGTERM", m.Name)
 	m.stopped = time.Now()
 }
 
@@ -162,7 +152,7 @@ func retry(ctx context.Context, call func(ctx context.Context) error) error {
 		attempt, cancel := context.WithTimeout(stepCtx, timeout)
 		err := call(attempt)
 		cancel()
-		if err == nil || !pause(stepCtx, 100*time.Millisecond) {
+		if err == nil || !harness.Sleep(stepCtx, 100*time.Millisecond) {
 			return err
 		}
 	}
@@ -175,9 +165,9 @@ func (c *cluster) must(description string, call func(ctx context.Context) error)
 
 func (c *cluster) waitUntilAllServe() {
 	for _, m := range c.members {
-		c.must(m.name+" serves", func(ctx context.Context) error {
+		c.must(m.Name+" serves", func(ctx context.Context) error {
 			c.restartEtcdAfterPanic(m)
-			require.True(c.t, m.process.Alive(), "%s has exited:\n%s", m.name, m.log.Tail(5))
+			require.True(c.t, m.process.Alive(), "%s has exited:\n%s", m.Name, m.log.Tail(5))
 			response, err := m.admin.Get(ctx, pulseKey)
 			if err == nil {
 				m.id = response.Header.MemberId
@@ -191,7 +181,7 @@ func (c *cluster) waitUntilAllServe() {
 // is installing a snapshot.
 func (c *cluster) restartEtcdAfterPanic(m *member) {
 	if c.variant.kind == harness.Etcd && !m.process.Alive() && strings.Contains(m.log.Tail(40), "panic: runtime error") {
-		c.t.Logf("etcd's %s has panicked:\n%s", m.name, m.log.Tail(40))
+		c.t.Logf("etcd's %s has panicked:\n%s", m.Name, m.log.Tail(40))
 		m.start()
 	}
 }

@@ -58,7 +58,7 @@ func (h *gatewayHolding) run(ctx context.Context) (err error) {
 	}
 	switch h.holding {
 	case "calls":
-		for running := true; running; running = pause(ctx, time.Second) {
+		for running := true; running; running = harness.Sleep(ctx, time.Second) {
 			if _, err := h.call(ctx, "kv/put", object{"key": []byte("calls/" + h.name)}); err != nil {
 				h.report(h.holding, "error", err.Error())
 			} else {
@@ -104,7 +104,7 @@ func (h *gatewayHolding) holdKey(ctx context.Context) error {
 		h.ok("")
 		return nil
 	}
-	for running := true; running; running = pause(ctx, time.Second) {
+	for running := true; running; running = harness.Sleep(ctx, time.Second) {
 		renewed, err := h.call(ctx, "lease/keepalive", object{"ID": lease})
 		if err != nil {
 			return err

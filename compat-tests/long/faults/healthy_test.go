@@ -35,7 +35,7 @@ func TestLoadCompactionAndBackupProduceNoStatusFinding(t *testing.T) {
 	})
 	for _, m := range c.members {
 		w.streams.Go(func() {
-			for n := 0; pause(w.streamCtx, 5*time.Millisecond); n++ {
+			for n := 0; harness.Sleep(w.streamCtx, 5*time.Millisecond); n++ {
 				_, _ = m.admin.Put(w.streamCtx, fmt.Sprint("load/", n%100), strings.Repeat(rand.Text(), 40))
 			}
 		})

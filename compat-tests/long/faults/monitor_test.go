@@ -73,7 +73,7 @@ func scrapeMembers(ctx context.Context, members []*member) scrape {
 	}
 	requests.Wait()
 	for i, m := range members {
-		s.pages[m.name], s.probes[m.name] = bodies[i][0], strings.Join(codes[i][1:], " ")
+		s.pages[m.Name], s.probes[m.Name] = bodies[i][0], strings.Join(codes[i][1:], " ")
 	}
 	s.endTime = time.Now()
 	return s
@@ -82,7 +82,7 @@ func scrapeMembers(ctx context.Context, members []*member) scrape {
 // keepScraping returns the scrapes that were complete when the context ended.
 func keepScraping(ctx context.Context, members []*member) (scrapes []*scrape) {
 	var wg sync.WaitGroup
-	for active := true; active; active = pause(ctx, scrapeInterval) {
+	for active := true; active; active = harness.Sleep(ctx, scrapeInterval) {
 		next := new(scrape)
 		scrapes = append(scrapes, next)
 		wg.Go(func() {

@@ -37,8 +37,7 @@ func run(t *testing.T, input string, command ...string) {
 	t.Helper()
 	cmd := exec.Command(command[0], command[1:]...)
 	cmd.Stdin = strings.NewReader(input)
-	output, err := cmd.CombinedOutput()
-	require.NoError(t, err, "%v: %s", command, output)
+	harness.MustRun(t, cmd)
 }
 
 func createBridges(t *testing.T) {
@@ -61,15 +60,8 @@ type host struct {
 var hosts atomic.Int32
 
 func newHost(t *testing.T) *host {
-	var log process.Log
-	holder, err := process.Start(exec.Command("unshare", "--net", "sh", "-c", "echo created; exec sleep infinity"), &log)
-	require.NoError(t, err)
-	t.Cleanup(holder.Kill)
-	select {
-	case <-log.Shows("created"):
-	case <-holder.Exited():
-		t.Fatal(log.String())
-	}
+	holder := harness.Background(t, exec.Command("unshare", "--net", "sh", "-c", "echo created; exec sleep infinity"))
+	require.NoError(t, holder.Await("created", stepDeadline))
 	h := &host{t: t, number: hosts.Add(1), holder: holder}
 	outside, inside := "", "link set dev lo up\n"
 	for name := range networks {

@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"etched.local/compat-tests/support/harness"
 )
 
 // detectionDeadline is the time for a finding to come, after the fault is complete.
@@ -33,13 +35,13 @@ func startOperator(c *cluster) *operator {
 	if c.variant.name != onEtched {
 		return o
 	}
-	o.term, o.symptoms, o.startTime, o.target = newTerminal(c), symptomsOfRow(c.t, c.row), c.faultStart, c.target.name
+	o.term, o.symptoms, o.startTime, o.target = newTerminal(c), symptomsOfRow(c.t, c.row), c.faultStart, c.target.Name
 	faulty := c.affected()
 	if o.faulty != nil {
 		faulty = o.faulty(c)
 	}
 	for _, m := range faulty {
-		o.faultyNames = append(o.faultyNames, m.name)
+		o.faultyNames = append(o.faultyNames, m.Name)
 	}
 	o.watchCtx, o.cancelWatch = context.WithCancel(c.t.Context())
 	c.t.Cleanup(func() { o.watchers.Wait(); o.commands.Wait() })
@@ -60,7 +62,7 @@ func (o *operator) startPolling() {
 
 func (o *operator) pollStatus() {
 	o.watchers.Go(func() {
-		for running := true; running; running = pause(o.watchCtx, time.Second) {
+		for running := true; running; running = harness.Sleep(o.watchCtx, time.Second) {
 			report := o.term.status(o.watchCtx)
 			if o.watchCtx.Err() != nil {
 				return

@@ -111,7 +111,7 @@ func (p *plane) play(r row) (result planeCell) {
 func (p *plane) awaitConnections() {
 	counter := regexp.MustCompile(`grpc_server_started_total\{grpc_method="Txn".*`)
 	for _, m := range p.members {
-		p.must("the apiserver uses "+m.name, func(ctx context.Context) error {
+		p.must("the apiserver uses "+m.Name, func(ctx context.Context) error {
 			_, before := fetch(ctx, m.metricsURL+"/metrics")
 			for range p.members {
 				if err := p.request(ctx, 0); err != nil {
@@ -121,8 +121,8 @@ func (p *plane) awaitConnections() {
 			if _, after := fetch(ctx, m.metricsURL+"/metrics"); counter.FindString(after) != counter.FindString(before) {
 				return nil
 			}
-			pause(ctx, time.Second)
-			return fmt.Errorf("%s gets no transaction", m.name)
+			harness.Sleep(ctx, time.Second)
+			return fmt.Errorf("%s gets no transaction", m.Name)
 		})
 	}
 }

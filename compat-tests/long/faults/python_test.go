@@ -9,8 +9,9 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"sync"
-	"syscall"
+	"testing"
 
 	"github.com/stretchr/testify/require"
 
@@ -34,6 +35,18 @@ type pythonResponse struct {
 	Error          string
 }
 
+// startDialogue also returns the function that ends the program. The test fails if it has exited before.
+func startDialogue(t *testing.T, name string, cmd *exec.Cmd) (*process.Dialogue, func()) {
+	run, err := process.StartDialogue(cmd)
+	require.NoError(t, err)
+	return run, func() {
+		run.Kill()
+		if state := run.State().String(); state != "signal: killed" {
+			t.Errorf("%s has exited by itself (%s):\n%s", name, state, run.Log().Tail(10))
+		}
+	}
+}
+
 // startPython starts a client of the target.
 func startPython(target *cluster) *pythonClient {
 	t, timeout := target.t, callDeadline.Seconds()
@@ -41,20 +54,11 @@ func startPython(target *cluster) *pythonClient {
 		timeout = 0
 	}
 	cmd := inOwnSession(os.Getenv("ETCD3_PYTHON"), "-c", pythonSource, target.target.endpoint(), fmt.Sprint(timeout), target.user.name, target.user.password)
-	var log process.Log
-	cmd.Stderr, cmd.SysProcAttr = &log, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	in, err := cmd.StdinPipe()
-	require.NoError(t, err)
-	out, err := cmd.StdoutPipe()
-	require.NoError(t, err)
-	require.NoError(t, cmd.Start())
-	t.Cleanup(func() {
-		_ = cmd.Process.Kill()
-		require.EqualError(t, cmd.Wait(), "signal: killed", "Python has exited by itself:\n%s", log.Tail(10))
-	})
-	c := &pythonClient{commands: json.NewEncoder(in)}
+	python, end := startDialogue(t, "Python", cmd)
+	t.Cleanup(end)
+	c := &pythonClient{commands: json.NewEncoder(python.Input)}
 	go func() {
-		for responses := json.NewDecoder(out); ; {
+		for responses := json.NewDecoder(python.Output); ; {
 			var response pythonResponse
 			if responses.Decode(&response) != nil {
 				return

@@ -173,9 +173,9 @@ func starve(c *cluster) {
 	c.stopStarving = cancel
 	starved := c.target.process
 	go func() {
-		for pause(ctx, 20*time.Millisecond) {
+		for harness.Sleep(ctx, 20*time.Millisecond) {
 			starved.Signal(syscall.SIGSTOP)
-			pause(ctx, period-(time.Duration(time.Now().UnixNano())+offset)%period)
+			harness.Sleep(ctx, period-(time.Duration(time.Now().UnixNano())+offset)%period)
 			starved.Signal(syscall.SIGCONT)
 		}
 	}()
@@ -268,7 +268,7 @@ func writeBulk(c *cluster) {
 
 func damageStore(c *cluster) {
 	c.target.throttle()
-	require.NoError(c.t, os.Truncate(filepath.Join(c.target.dataDir, "member", "snap", "db"), 5000))
+	require.NoError(c.t, os.Truncate(filepath.Join(c.target.DataDir, "member", "snap", "db"), 5000))
 }
 
 // endRepair replaces a member of etcd, which cannot repair itself.
@@ -284,15 +284,15 @@ func endRepair(c *cluster) {
 		return ignoreError(err, rpctypes.ErrMemberNotFound)
 	})
 	c.must("the member is added", func(ctx context.Context) error {
-		_, err := admin.MemberAdd(ctx, []string{m.peerURL})
+		_, err := admin.MemberAdd(ctx, []string{m.PeerURL})
 		return ignoreError(err, rpctypes.ErrPeerURLExist)
 	})
 	c.must("both others know the member", func(ctx context.Context) error {
 		_, err := c.others[1].admin.MemberList(ctx)
 		return err
 	})
-	require.NoError(c.t, os.RemoveAll(m.dataDir))
-	m.command = append(m.command, "--initial-cluster-state=existing")
+	require.NoError(c.t, os.RemoveAll(m.DataDir))
+	m.State = "existing"
 	m.start()
 }
 
@@ -305,6 +305,6 @@ func ignoreError(err, expected error) error {
 
 func (c *cluster) expectInLog(text string, expected bool) {
 	if strings.Contains(c.target.log.String(), text) != expected {
-		c.t.Errorf("whether %s has logged %q should be %v", c.target.name, text, expected)
+		c.t.Errorf("whether %s has logged %q should be %v", c.target.Name, text, expected)
 	}
 }

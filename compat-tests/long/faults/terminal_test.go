@@ -124,7 +124,7 @@ func (term *terminal) status(ctx context.Context) statusReport {
 }
 
 func (m *member) hostNames() []string {
-	return []string{m.name, m.address("clients"), m.address("peers")}
+	return []string{m.Name, m.address("clients"), m.address("peers")}
 }
 
 // runAdvice runs the command of a finding on the machine of its member.
@@ -155,7 +155,7 @@ func (term *terminal) actAsSystemd() {
 		if args == "restart etched" {
 			m.process.Signal(syscall.SIGTERM)
 			m.process.Signal(syscall.SIGCONT)
-			require.True(term.t, m.process.Wait(stepDeadline), "%s does not exit on SIGTERM", m.name)
+			require.True(term.t, m.process.Wait(stepDeadline), "%s does not exit on SIGTERM", m.Name)
 		}
 		m.start()
 	}

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"etched.local/compat-tests/support/harness"
 )
 
 // barrier keeps the variants of a row in step.
@@ -44,7 +46,7 @@ type stalls struct {
 var machineStalls stalls
 
 func (s *stalls) observe(ctx context.Context) {
-	for last := time.Now(); pause(ctx, 50*time.Millisecond); {
+	for last := time.Now(); harness.Sleep(ctx, 50*time.Millisecond); {
 		now := time.Now()
 		if now.Sub(last) > slowAfter/2 {
 			s.mu.Lock()
@@ -64,12 +66,3 @@ func (s *stalls) stalled(from, to time.Time) bool {
 // inOwnSession prepares a program that stands for another machine. Linux can share the CPUs among sessions. In one
 // session, all clusters together would then get only as much as one compiler beside them.
 func inOwnSession(command ...string) *exec.Cmd { return exec.Command("setsid", command...) }
-
-// pause returns false if the context ends first.
-func pause(ctx context.Context, duration time.Duration) bool {
-	select {
-	case <-ctx.Done():
-	case <-time.After(duration):
-	}
-	return ctx.Err() == nil
-}

@@ -15,6 +15,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"etched.local/compat-tests/support/harness"
 )
 
 const (
@@ -112,7 +114,7 @@ func (w *workload) repeat(perSecond int, do func(ctx context.Context, n int)) {
 	w.callers.Go(func() {
 		for n, start := 0, time.Now(); ; n++ {
 			due := start.Add(time.Duration((float64(n) + rand.Float64()) * float64(interval)))
-			if !pause(w.callCtx, time.Until(due)) {
+			if !harness.Sleep(w.callCtx, time.Until(due)) {
 				return
 			}
 			w.callers.Go(func() {
@@ -234,7 +236,7 @@ func (g *group) keepWatch(c client) {
 			if last != before && g.streamCtx.Err() == nil {
 				g.record(func() { g.closed = append(g.closed, call{endTime: time.Now(), err: err}) })
 			}
-			if !pause(g.streamCtx, 500*time.Millisecond) {
+			if !harness.Sleep(g.streamCtx, 500*time.Millisecond) {
 				return
 			}
 		}
@@ -318,6 +320,6 @@ func (w *workload) finish() (cells []cell) {
 		}
 		cells = append(cells, g.count(liveLeases, log))
 	}
-	w.cluster.save("clients.log", fmt.Sprintf("the fault of %s began at %v\n%s", w.cluster.target.name, log.startTime.UTC(), &log.text))
+	w.cluster.save("clients.log", fmt.Sprintf("the fault of %s began at %v\n%s", w.cluster.target.Name, log.startTime.UTC(), &log.text))
 	return cells
 }

@@ -9,7 +9,6 @@ package kubesuites
 import (
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -47,7 +46,7 @@ func TestControlPlaneSurvivesSwitchToEtchedAndBack(t *testing.T) {
 		s.Stop(r)
 		switch current {
 		case convert:
-			r.run("etchedutl", "migrate", "--check", "--data-dir", s.DataDir, "--settings", settings)
+			harness.RunTool(r, "etchedutl", "migrate", "--check", "--data-dir", s.DataDir, "--settings", settings)
 			gates := "--feature-gates=HoldClusterVersion=true"
 			if s == r.Members[0] {
 				gates += ",AvoidLeadership=true"
@@ -57,7 +56,7 @@ func TestControlPlaneSurvivesSwitchToEtchedAndBack(t *testing.T) {
 		case removeGates:
 			s.Restart(r)
 		case convertBack:
-			r.run("etchedutl", "migrate", "--to", "etcd", "--data-dir", s.DataDir, "--in-place")
+			harness.RunTool(r, "etchedutl", "migrate", "--to", "etcd", "--data-dir", s.DataDir, "--in-place")
 			s.Kind = harness.Etcd
 			s.Restart(r)
 		}
@@ -75,7 +74,7 @@ type rehearsal struct {
 func rehearse(t *testing.T, restart func(*rehearsal, round, *harness.Server)) {
 	harness.Needs(t, "$KUBE_E2E_BIN", "$KUBE_E2E_LOGS", "$KUBECTL_BIN")
 	r := startRehearsal(t)
-	r.run("etcdctl", against(r.Store, "snapshot", "save", filepath.Join(t.TempDir(), "before.db"))...)
+	harness.RunTool(r, "etcdctl", against(r.Store, "snapshot", "save", filepath.Join(t.TempDir(), "before.db"))...)
 	tests := startConformanceTests(t, r.AdminKubeconfig(t), r.logs)
 	const steps = int(roundCount) * memberCount
 	for step := range steps {
@@ -129,12 +128,6 @@ func (r *rehearsal) saveLog(name, text string) {
 	require.NoError(r, os.WriteFile(filepath.Join(r.logs, name+".log"), []byte(text), 0o644))
 }
 
-func (r *rehearsal) run(program string, args ...string) {
-	r.Helper()
-	output, err := exec.Command(harness.Binary(program), args...).CombinedOutput()
-	require.NoError(r, err, "%s %s\n%s", program, strings.Join(args, " "), output)
-}
-
 // against adds the flags with which etcdctl and etchedutl reach a member.
 func against(s *harness.Server, args ...string) []string {
 	return append(append(args, "--endpoints="+s.URL(), "--command-timeout=20s"), s.Secured.Flags()...)
@@ -142,7 +135,7 @@ func against(s *harness.Server, args ...string) []string {
 
 func (r *rehearsal) awaitSettled() {
 	r.Helper()
-	r.run("etchedutl", against(r.Store, "status", "--wait")...)
+	harness.RunTool(r, "etchedutl", against(r.Store, "status", "--wait")...)
 }
 
 // moveLeaderFrom makes a member a follower. It never chooses the first member, which gets AvoidLeadership.
@@ -153,7 +146,7 @@ func (r *rehearsal) moveLeaderFrom(s *harness.Server) {
 		successor = r.Members[1]
 	}
 	if own := r.status(s); own.Leader == own.Header.MemberId {
-		r.run("etcdctl", against(s, "move-leader", strconv.FormatUint(r.status(successor).Header.MemberId, 16))...)
+		harness.RunTool(r, "etcdctl", against(s, "move-leader", strconv.FormatUint(r.status(successor).Header.MemberId, 16))...)
 	}
 }
 

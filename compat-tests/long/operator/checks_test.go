@@ -42,7 +42,7 @@ func (c *cluster) fork() *timeline {
 func (c *cluster) write(ctx context.Context, m *machine, tl *timeline) error {
 	c.mu.Lock()
 	c.writes++
-	key := fmt.Sprintf("%09d-at-%s", c.writes, m.name)
+	key := fmt.Sprintf("%09d-at-%s", c.writes, m.Name)
 	tl.sent[key] = true
 	last := key
 	if len(tl.acknowledged) > 0 {
@@ -59,7 +59,7 @@ func (c *cluster) write(ctx context.Context, m *machine, tl *timeline) error {
 		return err
 	}
 	if response.Responses[1].GetResponseRange().Count == 0 {
-		c.recordViolation("two sides", fmt.Errorf("%s acknowledges %s, but lacks %s", m.name, key, last))
+		c.recordViolation("two sides", fmt.Errorf("%s acknowledges %s, but lacks %s", m.Name, key, last))
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -96,13 +96,13 @@ func (m *machine) read(ctx context.Context) (map[string]int64, error) {
 
 // expect waits until the member serves. It must have each of these keys, written once. Returns all its keys.
 func (c *cluster) expect(m *machine, keys []string) (versions map[string]int64) {
-	c.mustRetry(m.name+" does not serve", func(ctx context.Context) (err error) {
+	c.mustRetry(m.Name+" does not serve", func(ctx context.Context) (err error) {
 		versions, err = m.read(ctx)
 		return err
 	})
 	for _, key := range keys {
 		if versions[key] != 1 {
-			must(fmt.Errorf("%s has the acknowledged write %s %d times", m.name, key, versions[key]))
+			must(fmt.Errorf("%s has the acknowledged write %s %d times", m.Name, key, versions[key]))
 		}
 	}
 	return versions
@@ -118,10 +118,10 @@ func (c *cluster) settle() {
 		sent := c.fork().sent
 		for key := range versions {
 			if !sent[key] {
-				must(fmt.Errorf("%s has the write %s of another timeline", m.name, key))
+				must(fmt.Errorf("%s has the write %s of another timeline", m.Name, key))
 			}
 		}
-		c.mustRetry(m.name+" takes no write", func(ctx context.Context) error { return c.write(ctx, m, c.timeline) })
+		c.mustRetry(m.Name+" takes no write", func(ctx context.Context) error { return c.write(ctx, m, c.timeline) })
 		m.volume.isVerified = true
 	}
 	c.mustRetry("the list of members", func(ctx context.Context) error {
@@ -155,10 +155,10 @@ func (c *cluster) checkLastCopy(m *machine) {
 	reader.volume.timeline = emptyTimeline()
 	reader.configure([]*machine{reader}, "new", "last-copy")
 	if err := attempt(func() {
-		c.command(harness.Binary("etchedutl"), append([]string{"recover", m.volume.dir, "--apply"}, reader.identity()...)...)
+		c.command(harness.Binary("etchedutl"), append([]string{"recover", m.volume.dir, "--apply"}, reader.settings().Identity()...)...)
 		c.start(reader)
 		c.expect(reader, m.volume.timeline.settled)
 	}); err != nil {
-		c.recordViolation("the last copy", fmt.Errorf("recovered from %s: %w", m.name, err))
+		c.recordViolation("the last copy", fmt.Errorf("recovered from %s: %w", m.Name, err))
 	}
 }

@@ -17,6 +17,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"etched.local/compat-tests/support/harness"
+	"etched.local/compat-tests/support/process"
 )
 
 const (
@@ -138,9 +139,9 @@ func (c *cluster) order() []*machine {
 		for _, m := range c.members {
 			_, _ = pb.NewMaintenanceClient(m.conn).MoveLeader(ctx, &pb.MoveLeaderRequest{TargetID: status.Header.MemberId})
 		}
-		return fmt.Errorf("%s does not lead", next.name)
+		return fmt.Errorf("%s does not lead", next.Name)
 	})
-	c.logf("%s leads", next.name)
+	c.logf("%s leads", next.Name)
 	machines := c.shuffled()
 	if machines[0] == c.spared {
 		slices.Reverse(machines)
@@ -188,9 +189,8 @@ func (c *cluster) commandWithin(limit time.Duration, program string, args ...str
 	c.logf("%s %v", filepath.Base(program), args)
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
-	if output, err := exec.CommandContext(ctx, program, args...).CombinedOutput(); err != nil {
-		must(fmt.Errorf("%s: %w: %s", filepath.Base(program), err, output))
-	}
+	_, err := process.Run(exec.CommandContext(ctx, program, args...))
+	must(err)
 }
 
 // swap destroys the volume of a stopped member, and gives it another.
@@ -202,7 +202,7 @@ func (c *cluster) swap(m *machine, next *volume) {
 
 // timelineOfEmpty is that of members that start without data. Without AutoJoin, the state `new` asks for a new cluster.
 func (c *cluster) timelineOfEmpty(m *machine) *timeline {
-	if c.flavour != autoJoin && m.state == "new" {
+	if c.flavour != autoJoin && m.State == "new" {
 		return emptyTimeline()
 	}
 	return c.timeline
@@ -226,7 +226,7 @@ func (c *cluster) backUp(token string) (restore func(*machine)) {
 	return func(m *machine) {
 		c.swap(m, c.newVolume(c.timeline))
 		m.configure(c.members, "new", c.token)
-		c.command(cmp.Or(c.restorer, harness.Binary(tool)), slices.Concat(args, m.identity())...)
+		c.command(cmp.Or(c.restorer, harness.Binary(tool)), slices.Concat(args, m.settings().Identity())...)
 	}
 }
 
@@ -250,7 +250,7 @@ func (c *cluster) listed(ctx context.Context) ([]*pb.Member, error) {
 // idIn returns 0 if the machine is not in the list.
 func (m *machine) idIn(listed []*pb.Member) uint64 {
 	for _, member := range listed {
-		if slices.Contains(member.PeerURLs, m.peerURL) {
+		if slices.Contains(member.PeerURLs, m.PeerURL) {
 			return member.ID
 		}
 	}
@@ -258,9 +258,9 @@ func (m *machine) idIn(listed []*pb.Member) uint64 {
 }
 
 func (c *cluster) remove(m *machine) {
-	c.logf("member remove %s", m.name)
+	c.logf("member remove %s", m.Name)
 	c.members = slices.DeleteFunc(c.members, func(other *machine) bool { return other == m })
-	c.mustRetry("member remove "+m.name, func(ctx context.Context) error {
+	c.mustRetry("member remove "+m.Name, func(ctx context.Context) error {
 		listed, err := c.listed(ctx)
 		if id := m.idIn(listed); id != 0 {
 			_, err = c.membership().MemberRemove(ctx, &pb.MemberRemoveRequest{ID: id})
@@ -271,11 +271,11 @@ func (c *cluster) remove(m *machine) {
 
 // add makes a stopped machine a voter with an empty volume.
 func (c *cluster) add(m *machine, asLearner bool) {
-	c.logf("member add %s, learner %v", m.name, asLearner)
+	c.logf("member add %s, learner %v", m.Name, asLearner)
 	var id uint64
-	c.mustRetry("member add "+m.name, func(ctx context.Context) error {
+	c.mustRetry("member add "+m.Name, func(ctx context.Context) error {
 		// The list also shows an addition whose answer was lost. It needs no quorum.
-		_, err := c.membership().MemberAdd(ctx, &pb.MemberAddRequest{PeerURLs: []string{m.peerURL}, IsLearner: asLearner})
+		_, err := c.membership().MemberAdd(ctx, &pb.MemberAddRequest{PeerURLs: []string{m.PeerURL}, IsLearner: asLearner})
 		listed, _ := c.membership().MemberList(ctx, &pb.MemberListRequest{})
 		if id = m.idIn(listed.GetMembers()); id == 0 {
 			return fmt.Errorf("it is not listed: %v", err)
@@ -286,12 +286,12 @@ func (c *cluster) add(m *machine, asLearner bool) {
 	c.swap(m, c.newVolume(c.timeline))
 	m.configure(c.members, "existing", c.token)
 	if c.coinFlip() {
-		m.token = defaultToken // etcdctl prints no token
+		m.Token = defaultToken // etcdctl prints no token
 	}
 	c.start(m)
 	c.pause()
 	if asLearner {
-		c.mustRetry("member promote "+m.name, func(context.Context) error {
+		c.mustRetry("member promote "+m.Name, func(context.Context) error {
 			// A promotion whose answer is lost cannot be repeated, so the call has more time.
 			ctx, cancel := context.WithTimeout(context.Background(), etcdTimeout)
 			defer cancel()

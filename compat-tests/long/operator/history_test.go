@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"testing"
 
@@ -41,8 +40,8 @@ var historyProcedures = append([]procedure{
 }, changes...)
 
 func changePeerURL(c *cluster) {
-	m, url := c.order()[0], c.newMachine().peerURL
-	c.mustRetry("member update "+m.name, func(ctx context.Context) error {
+	m, url := c.order()[0], c.newMachine().PeerURL
+	c.mustRetry("member update "+m.Name, func(ctx context.Context) error {
 		listed, err := c.listed(ctx)
 		if id := m.idIn(listed); id != 0 {
 			_, err = c.membership().MemberUpdate(ctx, &pb.MemberUpdateRequest{ID: id, PeerURLs: []string{url}})
@@ -50,7 +49,7 @@ func changePeerURL(c *cluster) {
 		return err
 	})
 	c.stop(m)
-	m.peerURL, m.listenURL = url, url
+	m.PeerURL, m.ListenPeerURL = url, url
 	c.start(m)
 }
 
@@ -68,10 +67,10 @@ func (c *cluster) expectMembers() {
 	c.settle()
 	want := map[string]string{}
 	for _, m := range c.members {
-		want[m.name] = fmt.Sprint([]string{m.peerURL}, []string{"http://" + m.client}, false)
+		want[m.Name] = fmt.Sprint([]string{m.PeerURL}, []string{"http://" + m.client}, false)
 	}
 	for _, m := range c.members {
-		c.mustRetry("the members at "+m.name, func(ctx context.Context) error {
+		c.mustRetry("the members at "+m.Name, func(ctx context.Context) error {
 			list, err := pb.NewClusterClient(m.conn).MemberList(ctx, &pb.MemberListRequest{})
 			got := map[string]string{}
 			for _, member := range list.GetMembers() {
@@ -164,8 +163,7 @@ func TestEtcd35ClusterWithRandomHistoryMigratesAndRollsBack(t *testing.T) {
 	harness.NeedsEtched(t)
 	harness.Needs(t, "$ETCHED_LONG_MOVES", firstRelease)
 	tool := filepath.Join(filepath.Dir(harness.Binary(firstRelease)), "etcdutl")
-	output, err := exec.Command("go", "build", "-C", "../../support/older/v3.5.16", "-o", tool, "go.etcd.io/etcd/etcdutl/v3").CombinedOutput()
-	require.NoError(t, err, "%s", output)
+	harness.RunProgram(t, "go", "build", "-C", "../../support/older/v3.5.16", "-o", tool, "go.etcd.io/etcd/etcdutl/v3")
 	for seed := *firstSeed; seed < *firstSeed+*rounds; seed++ {
 		t.Run(fmt.Sprint("seed-", seed), func(t *testing.T) {
 			t.Parallel()

@@ -6,7 +6,6 @@ import (
 	"context"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -37,17 +36,15 @@ type volume struct {
 }
 
 type machine struct {
-	name, client, peerURL string
-	conn                  *grpc.ClientConn
-	log                   *os.File
-	releasePorts          func()
-	// With a network, peerURL is that of a relay in front of listenURL.
-	listenURL string
+	// The settings count from the next start by the operator. With a network, the peer URL is that of a relay.
+	process.Member
+	volume  *volume
+	release string
 
-	// The settings count from the next start by the operator.
-	volume                *volume
-	initial, state, token string
-	release               string
+	client       string
+	conn         *grpc.ClientConn
+	log          *os.File
+	releasePorts func()
 
 	run            atomic.Pointer[process.Process]
 	hasExited      atomic.Bool
@@ -58,18 +55,18 @@ type machine struct {
 func (c *cluster) newMachine() *machine {
 	client, peer, release, err := process.ReservePorts()
 	must(err)
-	m := &machine{name: fmt.Sprint("m", len(c.machines)), client: client, peerURL: c.url(peer),
-		release: c.release, releasePorts: release, volume: c.newVolume(c.timeline), stopSupervisor: func() {}}
-	m.listenURL = m.peerURL
+	m := &machine{Member: process.Member{Name: fmt.Sprint("m", len(c.machines)), ClientURL: c.url(client), PeerURL: c.url(peer)},
+		client: client, release: c.release, releasePorts: release, volume: c.newVolume(c.timeline), stopSupervisor: func() {}}
 	if c.network != nil {
 		listener := c.network.listen(m, peer)
-		m.peerURL, m.releasePorts = c.url(listener.Addr().String()), func() { listener.Close(); release() }
+		m.ListenPeerURL = m.PeerURL
+		m.PeerURL, m.releasePorts = c.url(listener.Addr().String()), func() { listener.Close(); release() }
 	}
 	backoffConfig := backoff.Config{BaseDelay: writePause, Multiplier: 1, MaxDelay: writePause}
 	m.conn, err = grpc.NewClient("passthrough:///"+client, grpc.WithTransportCredentials(c.transport()),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoffConfig, MinConnectTimeout: callTimeout}))
 	must(err)
-	m.log, err = os.Create(filepath.Join(c.logs, m.name+".log"))
+	m.log, err = os.Create(filepath.Join(c.logs, m.Name+".log"))
 	must(err)
 	c.machines = append(c.machines, m)
 	return m
@@ -83,17 +80,14 @@ func (c *cluster) newVolume(tl *timeline) *volume {
 
 // configure gives the machine the flags of a member of this cluster.
 func (m *machine) configure(members []*machine, state, token string) {
-	var names []string
-	for _, member := range members {
-		names = append(names, member.name+"="+member.peerURL)
-	}
-	m.initial, m.state, m.token = strings.Join(names, ","), state, token
+	m.InitialCluster, m.State, m.Token = process.InitialCluster(members...), state, token
 }
 
-// identity is the flags that the server and the tools share.
-func (m *machine) identity() []string {
-	return []string{"--name", m.name, "--data-dir", m.volume.dir, "--initial-advertise-peer-urls", m.peerURL,
-		"--initial-cluster", m.initial, "--initial-cluster-token", m.token}
+// settings has the present volume.
+func (m *machine) settings() *process.Member {
+	settings := m.Member
+	settings.DataDir = m.volume.dir
+	return &settings
 }
 
 // program is the server for the next start. An upgrade begins with ETCHED_OLD_BIN, or else with etcd.
@@ -117,19 +111,17 @@ func (c *cluster) start(machines ...*machine) {
 
 // startWith runs the server with further flags, and its client, until the operator stops them.
 func (c *cluster) startWith(m *machine, extra ...string) {
-	program, timeline := c.program(m), m.volume.timeline
-	flags := slices.Concat(m.identity(), []string{"--initial-cluster-state", m.state, "--listen-peer-urls", m.listenURL,
-		"--listen-client-urls", c.url(m.client), "--advertise-client-urls", c.url(m.client)}, c.flags, extra)
+	server, timeline := process.Server{Program: c.program(m), Output: m.log}, m.volume.timeline
+	switch c.flavour {
+	case held:
+		server.Env = []string{"ETCHED_FEATURE_GATES=HoldClusterVersion=true"}
+	case autoJoin:
+		server.Env = []string{"ETCHED_FEATURE_GATES=AutoJoin=true"}
+	}
+	flags := m.settings().Flags(slices.Concat(c.flags, extra)...)
 	c.logf("start %s", strings.Join(flags, " "))
 	launch := func() error {
-		cmd := exec.Command(program, flags...)
-		switch c.flavour {
-		case held:
-			cmd.Env = append(os.Environ(), "ETCHED_FEATURE_GATES=HoldClusterVersion=true")
-		case autoJoin:
-			cmd.Env = append(os.Environ(), "ETCHED_FEATURE_GATES=AutoJoin=true")
-		}
-		run, err := process.Start(cmd, m.log)
+		run, err := server.Start(flags)
 		m.run.Store(run)
 		return err
 	}
@@ -138,7 +130,7 @@ func (c *cluster) startWith(m *machine, extra ...string) {
 	m.stopSupervisor = cancel
 	m.hasExited.Store(false)
 	m.supervisor.Go(func() {
-		for sleep(ctx, writePause) {
+		for harness.Sleep(ctx, writePause) {
 			if m.run.Load().Alive() {
 				c.writesPaused.RLock()
 				_ = c.write(ctx, m, timeline)
@@ -146,21 +138,11 @@ func (c *cluster) startWith(m *machine, extra ...string) {
 				continue
 			}
 			m.hasExited.Store(true)
-			if sleep(ctx, restartPause) {
-				c.logf("the supervisor restarts %s: error %v", m.name, launch())
+			if harness.Sleep(ctx, restartPause) {
+				c.logf("the supervisor restarts %s: error %v", m.Name, launch())
 			}
 		}
 	})
-}
-
-// sleep waits, and returns false if the context is cancelled first.
-func sleep(ctx context.Context, duration time.Duration) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(duration):
-		return true
-	}
 }
 
 func (c *cluster) stop(machines ...*machine) { c.terminate(syscall.SIGTERM, machines) }
@@ -179,7 +161,7 @@ func (c *cluster) terminate(signal syscall.Signal, machines []*machine) {
 
 func (c *cluster) signal(signal syscall.Signal, machines ...*machine) {
 	for _, m := range machines {
-		c.logf("%s: %v", m.name, signal)
+		c.logf("%s: %v", m.Name, signal)
 		m.run.Load().Signal(signal)
 	}
 }

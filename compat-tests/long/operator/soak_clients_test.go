@@ -17,6 +17,8 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+
+	"etched.local/compat-tests/support/harness"
 )
 
 const (
@@ -169,7 +171,7 @@ func (a *apiserver) compare(obj *object, kvs []*mvccpb.KeyValue) int64 {
 // watch must get each version of each object once, and in order.
 func (a *apiserver) watch(r *resource) {
 	versions := map[string]int64{}
-	for next := int64(1); sleep(a.Ctx(), writePause); {
+	for next := int64(1); harness.Sleep(a.Ctx(), writePause); {
 		ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(a.Ctx()))
 		for response := range a.Watch(ctx, r.prefix, clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithRev(next)) {
 			for _, event := range response.Events {

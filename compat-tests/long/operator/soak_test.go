@@ -94,11 +94,11 @@ func freeze(c *cluster) {
 func isolate(fault linkFault) func(*cluster) {
 	return func(c *cluster) {
 		m := c.order()[0]
-		c.logf("%s is alone", m.name)
+		c.logf("%s is alone", m.Name)
 		until := time.Now().Add(isolationTime)
 		c.network.isolation.Store(&isolation{m, fault, until})
 		if c.write(context.Background(), m, c.timeline) == nil && time.Now().Before(until) {
-			must(fmt.Errorf("%s acknowledges a write while it is isolated", m.name))
+			must(fmt.Errorf("%s acknowledges a write while it is isolated", m.Name))
 		}
 		time.Sleep(time.Until(until))
 	}
@@ -209,7 +209,7 @@ func (s *soak) spare(until time.Time) {
 		s.step(schedule[i])
 		time.Sleep(pauseAfterStep)
 		if !spared.Alive() || !s.backup.Alive() {
-			must(fmt.Errorf("a process has exited; %s: %v, the backup: %v", m.name, spared.State(), s.backup.State()))
+			must(fmt.Errorf("a process has exited; %s: %v, the backup: %v", m.Name, spared.State(), s.backup.State()))
 		}
 		s.deleteOldKeys()
 	}

@@ -10,9 +10,10 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"strings"
 	"syscall"
 	"time"
+
+	"etched.local/compat-tests/support/process"
 )
 
 // record takes samples until the context ends. It writes each at once, so that an aborted run also leaves them.
@@ -86,11 +87,8 @@ func eachFile(dir string, visit func(path string, kib int64)) {
 	}))
 }
 
-func statusOf(pid int, field string) (value int64) {
-	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
-	must(err)
-	_, rest, _ := strings.Cut(string(text), "\n"+field+":")
-	_, err = fmt.Sscan(rest, &value)
+func statusOf(pid int, field string) int64 {
+	value, err := process.StatusField(pid, field)
 	must(err)
 	return value
 }

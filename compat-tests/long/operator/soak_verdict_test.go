@@ -44,7 +44,7 @@ func (s *soak) logged(name string, texts ...string) (matches []string) {
 
 func (s *soak) loggedByMembers(texts ...string) (matches []string) {
 	for _, m := range s.machines {
-		matches = append(matches, s.logged(m.name, texts...)...)
+		matches = append(matches, s.logged(m.Name, texts...)...)
 	}
 	return matches
 }
@@ -97,7 +97,7 @@ func (s *soak) activities() []activity {
 
 // evaluate checks the time in which a member was spared. For a short run, it skips what such a run cannot show.
 func (s *soak) evaluate(t *testing.T) {
-	starts := s.logged(s.spared.name, startLine, snapshotLine)
+	starts := s.logged(s.spared.Name, startLine, snapshotLine)
 	activities := s.activities()
 	corrected, excesses := withoutSnapshotGrowth(s.samples)
 	grown, err := growingGauges(corrected)

@@ -17,6 +17,8 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"etched.local/compat-tests/support/harness"
 )
 
 // KeysFrom and KeysEnd are the range in which the clients write.
@@ -177,14 +179,7 @@ func (c *caller) retry(ctx context.Context, call func(ctx context.Context, m Mem
 
 // pause waits for a random time below the limit.
 func (c *caller) pause(ctx context.Context, limit time.Duration) {
-	sleep(ctx, time.Duration(c.rng.Int63n(int64(limit))))
-}
-
-func sleep(ctx context.Context, duration time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(duration):
-	}
+	harness.Sleep(ctx, time.Duration(c.rng.Int63n(int64(limit))))
 }
 
 func seconds(ttl int64) time.Duration { return time.Duration(ttl) * time.Second }

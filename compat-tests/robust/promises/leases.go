@@ -10,6 +10,8 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"etched.local/compat-tests/support/harness"
 )
 
 // grant returns the first confirmation of a new lease. It is empty if the context has ended.
@@ -72,7 +74,7 @@ func (c *caller) renewLeases(ctx context.Context, ttl int64) {
 		c.update(func(r *Record) { r.Renewals = append(r.Renewals, last) })
 		for last.TTL > 0 && ctx.Err() == nil {
 			if ttl != LongTTL && c.rng.Intn(3) == 0 {
-				sleep(ctx, last.until()-c.now()-250*time.Millisecond)
+				harness.Sleep(ctx, last.until()-c.now()-250*time.Millisecond)
 			}
 			c.pause(ctx, 600*time.Millisecond)
 			c.switchMember()

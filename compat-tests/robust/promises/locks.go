@@ -62,7 +62,7 @@ func (c *contender) run(ctx context.Context) {
 			c.fail("Python does not start: %v", err)
 			return
 		}
-		defer c.python.close()
+		defer c.python.Kill()
 	}
 	for ctx.Err() == nil {
 		c.switchMember()

@@ -3,24 +3,23 @@ package promises
 // The lock of Python's etcd3 runs in a child process, which takes one command at a time. All times are measured here.
 
 import (
-	"bytes"
 	"context"
 	_ "embed"
 	"encoding/json"
 	"errors"
 	"os/exec"
-	"syscall"
 	"time"
+
+	"etched.local/compat-tests/support/process"
 )
 
 //go:embed etcd3_lock.py
 var pythonSource string
 
 type python struct {
-	cmd       *exec.Cmd
+	*process.Process
 	commands  *json.Encoder
 	responses *json.Decoder
-	stderr    bytes.Buffer
 }
 
 type pythonResponse struct {
@@ -33,35 +32,20 @@ var errPythonFailed = errors.New("the call in Python has failed")
 
 // startPython starts a process that is killed when the context ends.
 func startPython(ctx context.Context, config Config) (*python, error) {
-	p := &python{cmd: exec.Command(config.Python, "-c", pythonSource, config.User, config.Password)}
-	p.cmd.Stderr, p.cmd.SysProcAttr = &p.stderr, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	in, err := p.cmd.StdinPipe()
+	run, err := process.StartDialogue(exec.Command(config.Python, "-c", pythonSource, config.User, config.Password))
 	if err != nil {
 		return nil, err
 	}
-	out, err := p.cmd.StdoutPipe()
-	if err != nil {
-		return nil, err
-	}
-	if err := p.cmd.Start(); err != nil {
-		return nil, err
-	}
-	context.AfterFunc(ctx, func() { _ = p.cmd.Process.Kill() })
-	p.commands, p.responses = json.NewEncoder(in), json.NewDecoder(out)
-	return p, nil
-}
-
-func (p *python) close() {
-	_ = p.cmd.Process.Kill()
-	_ = p.cmd.Wait()
+	context.AfterFunc(ctx, run.Kill)
+	return &python{run.Process, json.NewEncoder(run.Input), json.NewDecoder(run.Output)}, nil
 }
 
 // callPython takes the context of startPython.
 func (c *contender) callPython(ctx context.Context, command map[string]any) (response pythonResponse, err error) {
 	err = errors.Join(c.python.commands.Encode(command), c.python.responses.Decode(&response))
 	if err != nil && ctx.Err() == nil {
-		c.python.close()
-		stderr := c.python.stderr.Bytes()
+		c.python.Kill()
+		stderr := c.python.Log().String()
 		c.fail("Python has ended: %v: %s", err, stderr[max(0, len(stderr)-600):])
 		<-ctx.Done()
 	}

@@ -21,6 +21,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -236,6 +237,15 @@ func poll(t testing.TB, limit, interval time.Duration, what string, holds func()
 	}
 }
 
+// Sleep returns false if the context ends first.
+func Sleep(ctx context.Context, duration time.Duration) bool {
+	select {
+	case <-ctx.Done():
+	case <-time.After(duration):
+	}
+	return ctx.Err() == nil
+}
+
 // Put writes a key with default options, unrecorded.
 func (c *Case) Put(key, value string) *pb.PutResponse {
 	c.Helper()
@@ -264,6 +274,16 @@ func (c *Case) Grant(id, ttl int64) int64 {
 		c.Fatalf("grant: %v", err)
 	}
 	return answer.ID
+}
+
+// AwaitKeys waits until this many keys have the prefix.
+func (c *Case) AwaitKeys(prefix string, count int64) {
+	c.Helper()
+	request := &pb.RangeRequest{Key: []byte(prefix), RangeEnd: []byte(clientv3.GetPrefixRangeEnd(prefix)), CountOnly: true}
+	c.Eventually(fmt.Sprintf("%d keys under %s", count, prefix), func() bool {
+		answer, err := c.KV.Range(c.Context(), request)
+		return err == nil && answer.Count == count
+	})
 }
 
 // Everything records the whole store, so that a body ends with what all of it led to.

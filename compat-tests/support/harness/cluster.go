@@ -2,11 +2,11 @@ package harness
 
 import (
 	"fmt"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
+
+	"etched.local/compat-tests/support/process"
 )
 
 // StableLeader is the flag for a cluster whose test needs no election after the first one. Members shorten their first
@@ -63,7 +63,7 @@ func BeginAll(t testing.TB, clusters ...*Cluster) {
 		c.introduce(c.Members, "new")
 		members = append(members, c.Members...)
 	}
-	run(t, members)
+	RestartAll(t, members)
 }
 
 // BeginWithout starts all members of a prepared cluster but one, and waits until they serve.
@@ -85,13 +85,13 @@ func (c *Cluster) MovePeers(hosts ...string) {
 
 // Initial is the value of --initial-cluster, without those that are gone.
 func (c *Cluster) Initial(gone ...*Server) string {
-	var initial []string
+	var members []*process.Member
 	for _, s := range c.Members {
 		if !slices.Contains(gone, s) {
-			initial = append(initial, s.Name()+"="+s.PeerURL())
+			members = append(members, &process.Member{Name: s.Name(), PeerURL: s.PeerURL()})
 		}
 	}
-	return strings.Join(initial, ",")
+	return process.InitialCluster(members...)
 }
 
 // Name of a member.
@@ -113,7 +113,7 @@ func Find(t testing.TB, members []*Server, flags ...string) {
 	for _, s := range members {
 		s.flags = append(s.flags, flags...)
 	}
-	run(t, members)
+	RestartAll(t, members)
 }
 
 // StartInVain starts one member that will wait for what these flags name: others, or a directory in use.
@@ -148,18 +148,13 @@ func (c *Cluster) Prepare(t testing.TB, kind Kind) *Server {
 
 func (c *Cluster) prepare(t testing.TB, number int, kind Kind) *Server {
 	t.Helper()
-	dir, err := os.MkdirTemp("", "compat-"+string(kind)+"-")
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { os.RemoveAll(dir) })
-	s := &Server{Kind: kind, DataDir: filepath.Join(dir, "data")}
+	s := &Server{Kind: kind, DataDir: newDataDir(t, kind)}
 	s.Client, s.Peer = freePorts(t)
 	s.flags = append([]string{"--name", fmt.Sprintf("m%d", number)}, c.flags...)
 	s.flags = append(s.flags, "--listen-peer-urls", s.PeerURL(), "--initial-advertise-peer-urls", s.PeerURL())
 	t.Cleanup(func() {
-		if t.Failed() && s.log != nil {
-			t.Logf("last lines of %s (%s):\n%s", s.flags[1], kind, s.log.Tail(12))
+		if t.Failed() && s.process != nil {
+			t.Logf("last lines of %s (%s):\n%s", s.flags[1], kind, s.process.Log().Tail(12))
 		}
 		s.Kill()
 	})
@@ -169,7 +164,7 @@ func (c *Cluster) prepare(t testing.TB, number int, kind Kind) *Server {
 func (c *Cluster) start(t testing.TB, members []*Server, state string, gone ...*Server) {
 	t.Helper()
 	c.introduce(members, state, gone...)
-	run(t, members)
+	RestartAll(t, members)
 }
 
 // introduce tells these members of all others.
@@ -177,18 +172,5 @@ func (c *Cluster) introduce(members []*Server, state string, gone ...*Server) {
 	initial := c.Initial(gone...)
 	for _, s := range members {
 		s.flags = append(s.flags, "--initial-cluster", initial, "--initial-cluster-state", state)
-	}
-}
-
-func run(t testing.TB, members []*Server) {
-	t.Helper()
-	failed := make(chan error, len(members))
-	for _, s := range members {
-		go func() { failed <- s.run() }()
-	}
-	for range members {
-		if err := <-failed; err != nil {
-			t.Fatalf("a member did not start: %v", err)
-		}
 	}
 }

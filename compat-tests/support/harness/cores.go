@@ -7,22 +7,19 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-
-	"github.com/stretchr/testify/require"
 )
 
 //go:embed testdata/cores.c
 var coresSource string
 
 // Preload compiles a library from C, and returns the variable that loads it into a server.
-func Preload(t testing.TB, source string) string {
+func Preload(t testing.TB, source string, flags ...string) string {
 	t.Helper()
 	Needs(t, "cc")
 	library := filepath.Join(t.TempDir(), "preload.so")
-	compiler := exec.Command("cc", "-shared", "-fPIC", "-o", library, "-xc", "-")
+	compiler := exec.Command("cc", append(flags, "-shared", "-fPIC", "-o", library, "-xc", "-")...)
 	compiler.Stdin = strings.NewReader(source)
-	output, err := compiler.CombinedOutput()
-	require.NoError(t, err, "%s", output)
+	MustRun(t, compiler)
 	return "LD_PRELOAD=" + library
 }
 

@@ -1,7 +1,8 @@
 package harness
 
 import (
-	"net/http"
+	"fmt"
+	"strings"
 	"testing"
 
 	dto "github.com/prometheus/client_model/go"
@@ -38,13 +39,25 @@ func Metric(t testing.TB, s *Server, name string) (sum float64) {
 	return sum
 }
 
+// Metrics is the server's page of metrics.
+func (s *Server) Metrics(t testing.TB) string {
+	t.Helper()
+	return Page(t, s.URL()+"/metrics")
+}
+
+// Sample is the value of one series in a page of metrics. The series is named as the page does.
+func Sample(t testing.TB, page, series string) (value float64) {
+	t.Helper()
+	_, rest, _ := strings.Cut("\n"+page, "\n"+series+" ")
+	_, err := fmt.Sscan(rest, &value)
+	require.NoError(t, err, "the value of %s", series)
+	return value
+}
+
 func scrape(t testing.TB, s *Server) map[string]*dto.MetricFamily {
 	t.Helper()
-	answer, err := http.Get(s.URL() + "/metrics")
-	require.NoError(t, err)
-	defer answer.Body.Close()
 	parser := expfmt.NewTextParser(model.UTF8Validation)
-	families, err := parser.TextToMetricFamilies(answer.Body)
+	families, err := parser.TextToMetricFamilies(strings.NewReader(s.Metrics(t)))
 	require.NoError(t, err)
 	return families
 }

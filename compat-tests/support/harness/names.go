@@ -4,18 +4,20 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
 
 	"golang.org/x/net/dns/dnsmessage"
 	"golang.org/x/sys/unix"
+
+	"etched.local/compat-tests/support/process"
 )
 
 // inOwnNetwork is set in the process that has the namespaces.
@@ -61,8 +63,7 @@ func InOwnNetwork(command ...string) *exec.Cmd {
 	}
 	again := exec.Command("unshare", append(flags, command...)...)
 	again.Env = append(os.Environ(), inOwnNetwork+"=1")
-	again.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	return again
+	return process.Tied(again)
 }
 
 // HasOwnNetwork is whether InOwnNetwork has started this process.
@@ -76,7 +77,7 @@ func ServeNames(folder string) (*Names, error) {
 		return nil, errors.New("the name server would be that of the whole machine")
 	}
 	file := filepath.Join(folder, "resolv.conf")
-	err := errors.Join(loopbackUp(),
+	err := errors.Join(process.LoopbackUp(),
 		os.WriteFile(file, []byte("nameserver 127.0.0.1\noptions timeout:2 attempts:2\n"), 0o644),
 		unix.Mount(file, resolverSettings, "", unix.MS_BIND, ""))
 	if err != nil {
@@ -119,20 +120,6 @@ func ReplaceFile(t *testing.T, file, path string) {
 		t.Fatal("mount: ", err)
 	}
 	t.Cleanup(func() { _ = unix.Unmount(target, unix.MNT_DETACH) })
-}
-
-func loopbackUp() error {
-	socket, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM, 0)
-	if err != nil {
-		return err
-	}
-	defer unix.Close(socket)
-	request, err := unix.NewIfreq("lo")
-	if err != nil {
-		return err
-	}
-	request.SetUint16(unix.IFF_UP)
-	return unix.IoctlIfreq(socket, unix.SIOCSIFFLAGS, request)
 }
 
 // AddAddress gives the loopback device of a test's own network a further address, which is no loopback address to programs.
@@ -263,4 +250,11 @@ func (n *Names) answer(header dnsmessage.Header, question dnsmessage.Question) d
 		}
 	}
 	return answer
+}
+
+// Assign gives a name this IPv4 address.
+func (n *Names) Assign(name string, address netip.Addr) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.hosts[name+"."] = address.As4()
 }

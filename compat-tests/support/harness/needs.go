@@ -71,7 +71,6 @@ func GateOrAll[T any](gate, all T) T {
 // Example builds an example of a crate, and returns its path.
 func Example(t testing.TB, crate, name string) string {
 	t.Helper()
-	output, err := exec.Command("cargo", "build", "--quiet", "--package", crate, "--example", name).CombinedOutput()
-	require.NoError(t, err, "%s", output)
+	RunProgram(t, "cargo", "build", "--quiet", "--package", crate, "--example", name)
 	return filepath.Join(cmp.Or(os.Getenv("CARGO_TARGET_DIR"), "../../target"), "debug", "examples", name)
 }

@@ -8,6 +8,8 @@ import (
 	"runtime"
 	"sync"
 	"testing"
+
+	"etched.local/compat-tests/support/process"
 )
 
 // Promtool is the path of Prometheus's program that checks rules. Without it, the test is skipped.
@@ -39,8 +41,8 @@ var InstallPromtool = sync.OnceValues(func() (string, error) {
 	get, unpack := "apt-get download -qq prometheus", "dpkg -x prometheus_*.deb . && mv usr/bin/promtool .."
 	command := exec.Command("sh", "-c", "{ "+get+" || { apt-get update -qq && "+get+"; }; } && "+unpack)
 	command.Dir = scratch
-	if output, err := command.CombinedOutput(); err != nil {
-		return "", fmt.Errorf("%w\n%s", err, output)
+	if _, err := process.Run(command); err != nil {
+		return "", err
 	}
 	return program, nil
 })

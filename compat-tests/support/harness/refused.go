@@ -29,6 +29,23 @@ func EachAlone(t *testing.T, body func(t *testing.T, kind Kind) string) (etcd, e
 	return etcd, etched
 }
 
+// EachKind runs the body for each of these kinds, in parallel. It skips a release that is not built, and the whole test
+// if both servers are etcd.
+func EachKind(t *testing.T, kinds []Kind, body func(t *testing.T, kind Kind)) {
+	t.Helper()
+	t.Parallel()
+	NeedsEtched(t)
+	for _, kind := range kinds {
+		t.Run(string(kind), func(t *testing.T) {
+			t.Parallel()
+			if kind != Etcd && kind != Etched {
+				Needs(t, string(kind))
+			}
+			body(t, kind)
+		})
+	}
+}
+
 // Refused runs a server with nothing but these flags and a data dir of its own, and waits for its end.
 // `through` gives the command that runs the program, or is nil. What is not given has etcd's defaults,
 // ports included: only for starts that end before anything is bound.
@@ -46,12 +63,11 @@ func Refused(t *testing.T, kind Kind, through func(program string) []string, fla
 	}
 	cmd := exec.Command(command[0], command[1:]...)
 	cmd.Dir = folder
-	var output process.Log
-	started, err := process.Start(cmd, &output)
+	started, err := process.Start(cmd, nil)
 	require.NoError(t, err)
 	if !started.Wait(readyDeadline) {
 		started.Kill()
 	}
 	back := strings.NewReplacer(client, "<client>", peer, "<peer>", folder, "<folder>")
-	return Run{started.State().ExitCode(), back.Replace(output.String())}
+	return Run{started.State().ExitCode(), back.Replace(started.Log().String())}
 }

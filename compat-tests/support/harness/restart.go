@@ -41,7 +41,7 @@ func RestartAll(t testing.TB, servers []*Server) {
 	}
 	for range servers {
 		if err := <-failed; err != nil {
-			t.Fatalf("a server did not start again: %v", err)
+			t.Fatalf("a server did not start: %v", err)
 		}
 	}
 }
@@ -58,4 +58,12 @@ func (s *Server) Begin(t testing.TB) (serves func()) {
 			t.Fatalf("%s did not start again: %v\n%s", s.Kind, err, s.Log())
 		}
 	}
+}
+
+// ConvertToEtcd gives a stopped member of etched a converted copy of its data, and etcd as its program.
+func (s *Server) ConvertToEtcd(t testing.TB) {
+	t.Helper()
+	converted := s.DataDir + ".etcd"
+	RunTool(t, "etchedutl", "migrate", "--to", "etcd", "--data-dir", s.DataDir, "--out-dir", converted)
+	s.Kind, s.DataDir = Etcd, converted
 }

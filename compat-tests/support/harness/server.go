@@ -1,9 +1,7 @@
 package harness
 
 import (
-	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"runtime"
 	"strings"
@@ -11,9 +9,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/credentials/insecure"
 
 	"etched.local/compat-tests/support/process"
 )
@@ -54,7 +49,6 @@ type Server struct {
 	flags   []string
 	way     Way
 	process *process.Process
-	log     *process.Log
 }
 
 // ClientTLS is what a client of a server with TLS needs.
@@ -115,28 +109,34 @@ type Way struct {
 // StartBy runs a server like Start, in this way.
 func StartBy(t testing.TB, kind Kind, way Way, flags ...string) *Server {
 	t.Helper()
-	dir, err := os.MkdirTemp("", "compat-"+string(kind)+"-")
-	require.NoError(t, err)
-	t.Cleanup(func() { os.RemoveAll(dir) })
-	s := &Server{Kind: kind, DataDir: filepath.Join(dir, "data"), flags: flags, way: way}
+	s := &Server{Kind: kind, DataDir: newDataDir(t, kind), flags: flags, way: way}
 	for attempt := 1; ; attempt++ {
 		s.Client, s.Peer = freePorts(t)
-		err = s.run()
+		err := s.run()
 		if err == nil {
 			break
 		}
-		taken := s.log != nil && strings.Contains(s.Log(), "address already in use")
+		taken := strings.Contains(s.Log(), "address already in use")
 		if !taken || attempt == startAttempts {
 			t.Fatalf("%s did not start: %v\n%s", kind, err, s.Log())
 		}
 	}
 	t.Cleanup(func() {
 		if t.Failed() && !s.Alive() {
-			t.Logf("%s ended by itself (%v), its last lines:\n%s", kind, s.process.State(), s.log.Tail(12))
+			t.Logf("%s ended by itself (%v), its last lines:\n%s", kind, s.process.State(), s.process.Log().Tail(12))
 		}
 		s.Kill()
 	})
 	return s
+}
+
+// newDataDir is a path in a new directory, which is removed when the test ends.
+func newDataDir(t testing.TB, kind Kind) string {
+	t.Helper()
+	dir, err := os.MkdirTemp("", "compat-"+string(kind)+"-")
+	require.NoError(t, err)
+	t.Cleanup(func() { os.RemoveAll(dir) })
+	return filepath.Join(dir, "data")
 }
 
 // Restart runs the server again on its data dir and ports after Kill.
@@ -154,8 +154,17 @@ func (s *Server) Kill() { s.process.Kill() }
 func (s *Server) Stop(t testing.TB) {
 	t.Helper()
 	if !s.process.Stop(readyDeadline) {
-		t.Fatalf("%s does not end on SIGTERM\n%s", s.Kind, s.log.Tail(12))
+		t.Fatalf("%s does not end on SIGTERM\n%s", s.Kind, s.process.Log().Tail(12))
 	}
+}
+
+// Ended waits until the process ends by itself, and gives its exit code.
+func (s *Server) Ended(t testing.TB) int {
+	t.Helper()
+	if !s.process.Wait(readyDeadline) {
+		t.Fatalf("%s does not exit\n%s", s.Kind, s.process.Log().Tail(12))
+	}
+	return s.process.State().ExitCode()
 }
 
 // Alive is whether the process still runs.
@@ -177,7 +186,7 @@ func NeedsEtched(t testing.TB) {
 func (s *Server) Pid() int { return s.process.Pid() }
 
 // Log is everything the last run wrote to its output.
-func (s *Server) Log() string { return strings.TrimRight(s.log.String(), "\n") }
+func (s *Server) Log() string { return strings.TrimRight(s.process.Log().String(), "\n") }
 
 // URL of the client listener.
 func (s *Server) URL() string {
@@ -185,23 +194,6 @@ func (s *Server) URL() string {
 		return "https://" + s.Client
 	}
 	return "http://" + s.Client
-}
-
-// Dial opens a connection of its own to the server, closed when the test ends.
-func (s *Server) Dial(t testing.TB, options ...grpc.DialOption) *grpc.ClientConn {
-	t.Helper()
-	transport := insecure.NewCredentials()
-	if s.Secured != nil {
-		transport = credentials.NewTLS(s.Secured.Authority.Trusting(t, s.Secured.Own))
-	}
-	options = append([]grpc.DialOption{
-		grpc.WithTransportCredentials(transport),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1 << 30)),
-	}, options...)
-	conn, err := grpc.NewClient("passthrough:///"+s.Client, options...)
-	require.NoError(t, err)
-	t.Cleanup(func() { conn.Close() })
-	return conn
 }
 
 // fill replaces `<client>`, `<peer>` and `<data>` by what was chosen.
@@ -237,30 +229,21 @@ func (s *Server) run() error {
 
 // served waits until the process that was begun serves.
 func (s *Server) served() error {
-	select {
-	case <-s.log.Shows(process.ReadyLine):
-		return nil
-	case <-s.process.Exited():
-		return fmt.Errorf("it ended: %v", s.process.State())
-	case <-time.After(readyDeadline):
+	err := s.process.AwaitReady(readyDeadline)
+	if err != nil {
 		s.Kill()
-		return fmt.Errorf("no line %q in %v", process.ReadyLine, readyDeadline)
 	}
+	return err
 }
 
-func (s *Server) begin() error {
-	name := "default"
-	args := append([]string{
-		"--name", name,
-		"--data-dir", s.DataDir,
-		"--listen-client-urls", "http://" + s.Client,
-		"--advertise-client-urls", "http://" + s.Client,
-		"--listen-peer-urls", "http://" + s.Peer,
-		"--initial-advertise-peer-urls", AdvertisedPeer,
-	}, s.filled()...)
+func (s *Server) begin() (err error) {
+	// The flags of a cluster's member override these settings.
+	single := &process.Member{Name: "default", DataDir: s.DataDir, ClientURL: "http://" + s.Client,
+		PeerURL: AdvertisedPeer, ListenPeerURL: "http://" + s.Peer}
 	if !s.discovers() {
-		args = append([]string{"--initial-cluster", name + "=" + AdvertisedPeer}, args...)
+		single.InitialCluster = process.InitialCluster(single)
 	}
+	args := single.Flags(s.filled()...)
 	if s.way.Config != nil {
 		file := s.DataDir + ".yaml"
 		if err := os.WriteFile(file, s.way.Config(s.fill), 0o600); err != nil {
@@ -272,11 +255,7 @@ func (s *Server) begin() error {
 	if s.way.Through != nil {
 		command = s.way.Through(command[0])
 	}
-	cmd := exec.Command(command[0], append(command[1:], args...)...)
-	cmd.Env = append(os.Environ(), s.way.Env...)
-	s.log = &process.Log{}
-	var err error
-	s.process, err = process.Start(cmd, s.log)
+	s.process, err = process.Server{Program: command[0], Env: s.way.Env}.Start(append(command[1:], args...))
 	return err
 }
 

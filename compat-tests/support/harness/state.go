@@ -1,6 +1,7 @@
 package harness
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -13,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 	bolt "go.etcd.io/bbolt"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 )
 
@@ -98,10 +100,26 @@ func State(t testing.TB, server *Server) ([]string, context.Context) {
 // Rows is all that stands in a server's snapshot, by bucket and key. Nobody has to log in.
 func Rows(t testing.TB, server *Server) map[string]map[string]string {
 	t.Helper()
+	return RowsOf(t, Database(t, server))
+}
+
+// RowsOf is Rows for the bytes of a database.
+func RowsOf(t testing.TB, database []byte) map[string]map[string]string {
+	t.Helper()
 	path := filepath.Join(t.TempDir(), "snapshot")
-	require.NoError(t, os.WriteFile(path, Database(t, server), 0o600))
-	database, err := bolt.Open(path, 0o600, &bolt.Options{ReadOnly: true})
+	require.NoError(t, os.WriteFile(path, database, 0o600))
+	defer os.Remove(path)
+	rows, err := ReadRows(path)
 	require.NoError(t, err)
+	return rows
+}
+
+// ReadRows is Rows for a file in etcd's format.
+func ReadRows(path string) (map[string]map[string]string, error) {
+	database, err := bolt.Open(path, 0o600, &bolt.Options{ReadOnly: true})
+	if err != nil {
+		return nil, err
+	}
 	defer database.Close()
 	rows := map[string]map[string]string{}
 	err = database.View(func(tx *bolt.Tx) error {
@@ -114,28 +132,47 @@ func Rows(t testing.TB, server *Server) map[string]map[string]string {
 			})
 		})
 	})
-	require.NoError(t, err)
-	os.Remove(path)
-	return rows
+	return rows, err
 }
 
 // Database is the database that a server gives as its snapshot, without the hash behind it.
 func Database(t testing.TB, server *Server) []byte {
 	t.Helper()
-	failed := func(err error) { t.Helper(); t.Fatalf("the snapshot of %s: %v", server.Kind, err) }
-	stream, err := pb.NewMaintenanceClient(server.Dial(t)).Snapshot(t.Context(), &pb.SnapshotRequest{})
+	snapshot, err := DownloadSnapshot(t.Context(), server.Dial(t))
+	require.NoError(t, err, "the snapshot of %s", server.Kind)
+	return snapshot[:len(snapshot)-hashBytes]
+}
+
+// DownloadSnapshot returns a database, with its hash behind it.
+func DownloadSnapshot(ctx context.Context, conn *grpc.ClientConn) (snapshot []byte, err error) {
+	stream, err := pb.NewMaintenanceClient(conn).Snapshot(ctx, &pb.SnapshotRequest{})
 	if err != nil {
-		failed(err)
+		return nil, err
 	}
-	var database []byte
 	for {
 		part, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
-			return database[:len(database)-hashBytes]
+			return snapshot, nil
 		}
 		if err != nil {
-			failed(err)
+			return nil, err
 		}
-		database = append(database, part.Blob...)
+		snapshot = append(snapshot, part.Blob...)
+	}
+}
+
+// FlipBitsAt changes a bit in each place of a file that has this text, without another change to the file.
+func FlipBitsAt(t testing.TB, path, text string) {
+	t.Helper()
+	data, err := os.ReadFile(path)
+	require.NoError(t, err)
+	require.Contains(t, string(data), text)
+	file, err := os.OpenFile(path, os.O_WRONLY, 0)
+	require.NoError(t, err)
+	defer file.Close()
+	for offset := 0; bytes.Contains(data[offset:], []byte(text)); offset++ {
+		offset += bytes.Index(data[offset:], []byte(text))
+		_, err = file.WriteAt([]byte{data[offset] ^ 1}, int64(offset))
+		require.NoError(t, err)
 	}
 }

@@ -9,9 +9,6 @@ import (
 	"sync"
 )
 
-// ReadyLine is what a server logs when it serves clients.
-const ReadyLine = "ready to serve client requests"
-
 // Log keeps the output of a process. The zero value is empty.
 type Log struct {
 	mu   sync.Mutex
