@@ -9,14 +9,15 @@ import (
 	"encoding/pem"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"go.etcd.io/bbolt"
 	"go.etcd.io/etcd/api/v3/authpb"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3election/v3electionpb"
@@ -283,20 +284,11 @@ func note[Q, A proto.Message](a asker, step string, call Method[Q, A], request Q
 }
 
 func readOp(key, end string) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte(key), RangeEnd: []byte(end)}}}
-}
-
-func writeOp(put *pb.PutRequest) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}}
+	return OpGetWith(&pb.RangeRequest{Key: []byte(key), RangeEnd: []byte(end)})
 }
 
 func removeOp(key, end string, prev bool) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{
-		RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte(key), RangeEnd: []byte(end), PrevKv: prev}}}
-}
-
-func innerOp(txn *pb.TxnRequest) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: txn}}
+	return OpDeleteWith(&pb.DeleteRangeRequest{Key: []byte(key), RangeEnd: []byte(end), PrevKv: prev})
 }
 
 // keys gives alice: read a-c, read c-e, write w, both b, write from x on; bob: everything.
@@ -343,25 +335,25 @@ func TestPermissionsAreThoseOfTheWholeRequest(t *testing.T) {
 				put := &pb.PutRequest{Key: []byte(key), Value: []byte("1"), PrevKv: prev}
 				step := fmt.Sprintf("put %q, prev %v", key, prev)
 				try(alice, step, c.KV.Put, put)
-				try(alice, step+" in txn", c.KV.Txn, &pb.TxnRequest{Success: []*pb.RequestOp{writeOp(put)}})
+				try(alice, step+" in txn", c.KV.Txn, &pb.TxnRequest{Success: []*pb.RequestOp{OpPutWith(put)}})
 			}
 		}
 		compare := func(key, end string) *pb.Compare {
 			return &pb.Compare{Key: []byte(key), RangeEnd: []byte(end), Target: pb.Compare_VERSION, Result: pb.Compare_GREATER,
 				TargetUnion: &pb.Compare_Version{Version: 0}}
 		}
-		allowed, denied := writeOp(&pb.PutRequest{Key: []byte("w")}), writeOp(&pb.PutRequest{Key: []byte("a")})
+		allowed, denied := OpPutWith(&pb.PutRequest{Key: []byte("w")}), OpPutWith(&pb.PutRequest{Key: []byte("a")})
 		for step, txn := range map[string]*pb.TxnRequest{
 			"compare allowed":           {Compare: []*pb.Compare{compare("a", "")}, Success: []*pb.RequestOp{allowed}},
 			"compare denied":            {Compare: []*pb.Compare{compare("w", "")}, Success: []*pb.RequestOp{allowed}},
 			"compare range denied":      {Compare: []*pb.Compare{compare("a", "f")}},
 			"compare range allowed":     {Compare: []*pb.Compare{compare("a", "e")}},
 			"branch not taken":          {Compare: []*pb.Compare{compare("a", "")}, Failure: []*pb.RequestOp{denied}},
-			"nested":                    {Success: []*pb.RequestOp{innerOp(&pb.TxnRequest{Success: []*pb.RequestOp{denied}})}},
-			"nested, branch not taken":  {Success: []*pb.RequestOp{innerOp(&pb.TxnRequest{Failure: []*pb.RequestOp{denied}})}},
-			"nested compare":            {Success: []*pb.RequestOp{innerOp(&pb.TxnRequest{Compare: []*pb.Compare{compare("x", "")}})}},
-			"nested twice, all allowed": {Success: []*pb.RequestOp{innerOp(&pb.TxnRequest{Success: []*pb.RequestOp{innerOp(&pb.TxnRequest{Success: []*pb.RequestOp{allowed}})}})}},
-			"nested read":               {Failure: []*pb.RequestOp{innerOp(&pb.TxnRequest{Failure: []*pb.RequestOp{readOp("e", "")}})}},
+			"nested":                    {Success: []*pb.RequestOp{OpTxn(&pb.TxnRequest{Success: []*pb.RequestOp{denied}})}},
+			"nested, branch not taken":  {Success: []*pb.RequestOp{OpTxn(&pb.TxnRequest{Failure: []*pb.RequestOp{denied}})}},
+			"nested compare":            {Success: []*pb.RequestOp{OpTxn(&pb.TxnRequest{Compare: []*pb.Compare{compare("x", "")}})}},
+			"nested twice, all allowed": {Success: []*pb.RequestOp{OpTxn(&pb.TxnRequest{Success: []*pb.RequestOp{OpTxn(&pb.TxnRequest{Success: []*pb.RequestOp{allowed}})}})}},
+			"nested read":               {Failure: []*pb.RequestOp{OpTxn(&pb.TxnRequest{Failure: []*pb.RequestOp{readOp("e", "")}})}},
 			"an op that is none":        {Success: []*pb.RequestOp{{}}},
 		} {
 			underEnd(alice, step, c.KV.Txn, txn)
@@ -421,8 +413,8 @@ func TestLeasesBelongToThoseWhoMayWriteTheirKeys(t *testing.T) {
 		alice, bob, root := keys(a)
 		put := func(step string, as asker, key string, id int64) {
 			try(as, step, c.KV.Put, &pb.PutRequest{Key: []byte(key), Lease: id})
-			note(as, step+" in txn", c.KV.Txn, &pb.TxnRequest{Success: []*pb.RequestOp{innerOp(&pb.TxnRequest{
-				Success: []*pb.RequestOp{writeOp(&pb.PutRequest{Key: []byte(key), Lease: id})}})}})
+			note(as, step+" in txn", c.KV.Txn, &pb.TxnRequest{Success: []*pb.RequestOp{OpTxn(&pb.TxnRequest{
+				Success: []*pb.RequestOp{OpPutWith(&pb.PutRequest{Key: []byte(key), Lease: id})}})}})
 		}
 		put("to a lease whose keys alice writes", alice, "w", 1)
 		put("to a lease whose keys alice does not write", alice, "w", 2)
@@ -739,37 +731,20 @@ func TestUsersAndRolesAreStoredByteForByteAsEtcdStoresThem(t *testing.T) {
 // rows records a bucket of a snapshot. Root's hash has a salt of its own.
 func rows(a asker, bucket string) {
 	a.c.Helper()
-	stream, err := a.c.Maintenance.Snapshot(a.context(), &pb.SnapshotRequest{})
+	snapshot, err := DownloadSnapshot(a.context(), a.c.Conn)
 	require.NoError(a.c, err)
-	var file []byte
-	for {
-		part, err := stream.Recv()
-		if err == io.EOF {
-			break
+	values := RowsOf(a.c, snapshot[:len(snapshot)-sha256.Size])[bucket]
+	require.NotNil(a.c, values, bucket)
+	for _, key := range slices.Sorted(maps.Keys(values)) {
+		value := []byte(values[key])
+		if key == "root" && bucket == "authUsers" {
+			var user authpb.User
+			require.NoError(a.c, proto.Unmarshal(value, &user))
+			user.Password = nil
+			value, _ = proto.MarshalOptions{Deterministic: true}.Marshal(&user)
 		}
-		require.NoError(a.c, err)
-		file = append(file, part.Blob...)
+		a.c.Notef(bucket+" "+key, "%x", value)
 	}
-	path := filepath.Join(a.c.TempDir(), "db")
-	require.NoError(a.c, os.WriteFile(path, file[:len(file)-sha256.Size], 0o600))
-	db, err := bbolt.Open(path, 0o400, &bbolt.Options{ReadOnly: true})
-	require.NoError(a.c, err)
-	defer db.Close()
-	err = db.View(func(tx *bbolt.Tx) error {
-		return tx.Bucket([]byte(bucket)).ForEach(func(key, value []byte) error {
-			if string(key) == "root" && bucket == "authUsers" {
-				var user authpb.User
-				if err := proto.Unmarshal(value, &user); err != nil {
-					return err
-				}
-				user.Password = nil
-				value, _ = proto.MarshalOptions{Deterministic: true}.Marshal(&user)
-			}
-			a.c.Notef(bucket+" "+string(key), "%x", value)
-			return nil
-		})
-	})
-	require.NoError(a.c, err)
 }
 
 // One of them ends the process of real etcd, whose database takes no such key.

@@ -260,7 +260,7 @@ func TestLargeHeadersPassUpToTheLimit(t *testing.T) {
 			}
 			c.Record(fmt.Sprint(size, " bytes"), answer)
 		}
-		before := residentBytes(c, c.Server.Pid())
+		before := MemoryBytes(c, c.Server.Pid(), "VmRSS")
 		r := openRaw(c, c.Server)
 		large := field{Name: "x-large", Value: strings.Repeat("h", 24<<20)}
 		r.headers(1, false, grpcFields(rangePath, large))
@@ -279,7 +279,7 @@ func TestLargeHeadersPassUpToTheLimit(t *testing.T) {
 			c.Errorf("700,000 headers were accepted: %s", how)
 		}
 		stillServes(c)
-		if grown := residentBytes(c, c.Server.Pid()) - before; grown > 200<<20 {
+		if grown := MemoryBytes(c, c.Server.Pid(), "VmRSS") - before; grown > 200<<20 {
 			c.Errorf("it grew by %d MiB", grown>>20)
 		}
 	})
@@ -289,7 +289,7 @@ func TestLargeHeadersPassUpToTheLimit(t *testing.T) {
 func TestAThousandSilentConnectionsDisturbNobody(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		stillServes(c)
-		before := residentBytes(c, c.Server.Pid())
+		before := MemoryBytes(c, c.Server.Pid(), "VmRSS")
 		connect := func(n int, text string) {
 			for range n {
 				conn, err := net.Dial("tcp", c.Server.Client)
@@ -306,10 +306,10 @@ func TestAThousandSilentConnectionsDisturbNobody(t *testing.T) {
 		connect(100, "POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nContent-Length: 100000000\r\n\r\n{")
 		connect(100, "GET /version HTTP/1.1\r\nHost")
 		// etcd needs 15 MiB for these.
-		if grown := residentBytes(c, c.Server.Pid()) - before; grown > 40<<20 {
+		if grown := MemoryBytes(c, c.Server.Pid(), "VmRSS") - before; grown > 40<<20 {
 			c.Errorf("1400 silent connections cost %d MiB", grown>>20)
 		}
-		before = residentBytes(c, c.Server.Pid())
+		before = MemoryBytes(c, c.Server.Pid(), "VmRSS")
 		for i := range 100 {
 			r := openRaw(c, c.Server)
 			r.headers(1, false, grpcFields(rangePath))
@@ -326,7 +326,7 @@ func TestAThousandSilentConnectionsDisturbNobody(t *testing.T) {
 		if took := time.Since(began); took > 5*time.Second {
 			c.Errorf("100 puts took %v", took)
 		}
-		if grown := residentBytes(c, c.Server.Pid()) - before; grown > 40<<20 {
+		if grown := MemoryBytes(c, c.Server.Pid(), "VmRSS") - before; grown > 40<<20 {
 			c.Errorf("100 messages of 1 MiB that were only announced cost %d MiB", grown>>20)
 		}
 		c.Everything("end")

@@ -19,18 +19,9 @@ import (
 	"go.etcd.io/etcd/client/v3/mirror"
 	"go.etcd.io/etcd/client/v3/namespace"
 	"go.etcd.io/etcd/client/v3/ordering"
-	"go.uber.org/zap"
 
 	. "etched.local/compat-tests/support/harness"
 )
-
-func openClient(c *Case) *clientv3.Client {
-	c.Helper()
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{c.Server.Client}, DialTimeout: Deadline, Logger: zap.NewNop()})
-	require.NoError(c, err)
-	c.Cleanup(func() { client.Close() })
-	return client
-}
 
 func must[T any](c *Case) func(T, error) T {
 	c.Helper()
@@ -43,7 +34,7 @@ func must[T any](c *Case) func(T, error) T {
 
 func TestClientErrorsAreTheKnownOnes(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		client, ctx := openClient(c), c.Context()
+		client, ctx := ClientOf(c, c.Server), c.Context()
 		_, err := client.Put(ctx, "", "v")
 		expect := func(err, want error) {
 			c.Helper()
@@ -71,7 +62,7 @@ func TestClientErrorsAreTheKnownOnes(t *testing.T) {
 
 func TestClientWatchResumesAfterTheServerWasKilled(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		client, ctx := openClient(c), c.T.Context()
+		client, ctx := ClientOf(c, c.Server), c.T.Context()
 		events := client.Watch(clientv3.WithRequireLeader(ctx), "k", clientv3.WithPrefix(), clientv3.WithCreatedNotify())
 		if first := <-events; !first.Created {
 			c.Fatalf("%v", first)
@@ -115,7 +106,7 @@ func TestClientWatchResumesAfterTheServerWasKilled(t *testing.T) {
 //test:timed
 func TestClientKeepsALeaseAliveAcrossARestart(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		client, ctx := openClient(c), c.T.Context()
+		client, ctx := ClientOf(c, c.Server), c.T.Context()
 		lease := must[*clientv3.LeaseGrantResponse](c)(client.Grant(ctx, 5))
 		must[*clientv3.PutResponse](c)(client.Put(ctx, "alive", "1", clientv3.WithLease(lease.ID)))
 		answers := must[<-chan *clientv3.LeaseKeepAliveResponse](c)(client.KeepAlive(ctx, lease.ID))
@@ -145,7 +136,7 @@ func TestMutexesOfSessionsExcludeEachOther(t *testing.T) {
 		var holders, rounds atomic.Int32
 		var group sync.WaitGroup
 		for range 8 {
-			client := openClient(c)
+			client := ClientOf(c, c.Server)
 			group.Go(func() {
 				session, err := concurrency.NewSession(client, concurrency.WithTTL(600))
 				if err != nil {
@@ -175,8 +166,8 @@ func TestMutexesOfSessionsExcludeEachOther(t *testing.T) {
 		if rounds.Load() != 80 {
 			c.Errorf("%d rounds", rounds.Load())
 		}
-		session := must[*concurrency.Session](c)(concurrency.NewSession(openClient(c)))
-		held := must[*concurrency.Session](c)(concurrency.NewSession(openClient(c)))
+		session := must[*concurrency.Session](c)(concurrency.NewSession(ClientOf(c, c.Server)))
+		held := must[*concurrency.Session](c)(concurrency.NewSession(ClientOf(c, c.Server)))
 		if err := concurrency.NewMutex(held, "/mutex").TryLock(c.Context()); err != nil {
 			c.Error(err)
 		}
@@ -188,13 +179,13 @@ func TestMutexesOfSessionsExcludeEachOther(t *testing.T) {
 
 func TestElectionsHaveOneLeaderAtATime(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		client, ctx := openClient(c), c.Context()
+		client, ctx := ClientOf(c, c.Server), c.Context()
 		observer := concurrency.NewElection(must[*concurrency.Session](c)(concurrency.NewSession(client)), "/post")
 		seen := observer.Observe(ctx)
 		var candidates []*concurrency.Election
 		var sessions []*concurrency.Session
 		for range 3 {
-			session := must[*concurrency.Session](c)(concurrency.NewSession(openClient(c)))
+			session := must[*concurrency.Session](c)(concurrency.NewSession(ClientOf(c, c.Server)))
 			sessions = append(sessions, session)
 			candidates = append(candidates, concurrency.NewElection(session, "/post"))
 		}
@@ -229,13 +220,13 @@ func TestElectionsHaveOneLeaderAtATime(t *testing.T) {
 func TestSoftwareTransactionsKeepASum(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		const accounts, total = 5, 500
-		setup := openClient(c)
+		setup := ClientOf(c, c.Server)
 		for i := range accounts {
 			must[*clientv3.PutResponse](c)(setup.Put(c.Context(), fmt.Sprint("account", i), strconv.Itoa(total/accounts)))
 		}
 		var group sync.WaitGroup
 		for worker := range 8 {
-			client := openClient(c)
+			client := ClientOf(c, c.Server)
 			group.Go(func() {
 				for round := range 10 {
 					from, to := fmt.Sprint("account", (worker+round)%accounts), fmt.Sprint("account", (worker*3+round*2+1)%accounts)
@@ -269,7 +260,7 @@ func TestSoftwareTransactionsKeepASum(t *testing.T) {
 
 func TestClientLayersWork(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		client, ctx := openClient(c), c.Context()
+		client, ctx := ClientOf(c, c.Server), c.Context()
 		inside := namespace.NewKV(client.KV, "ns/")
 		must[*clientv3.PutResponse](c)(inside.Put(ctx, "a", "1"))
 		must[*clientv3.TxnResponse](c)(inside.Txn(ctx).If(clientv3.Compare(clientv3.Value("a"), "=", "1")).Then(clientv3.OpPut("b", "2")).Commit())
@@ -308,7 +299,7 @@ func TestClientLayersWork(t *testing.T) {
 
 func TestClientSyncLearnsTheAdvertisedUrls(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		client := openClient(c)
+		client := ClientOf(c, c.Server)
 		require.NoError(c, client.Sync(c.Context()))
 		c.Notef("endpoints", "%v", client.Endpoints())
 	})

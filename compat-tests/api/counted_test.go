@@ -92,7 +92,7 @@ func TestCallsAreCountedByTheCodeThatEndsThem(t *testing.T) {
 				}
 				require.NoError(c, err)
 				if !call.answers {
-					keysUnder(c, "n/9", 1)
+					c.AwaitKeys("n/9", 1)
 				}
 			}))
 		}

@@ -69,7 +69,7 @@ func TestElectionPassesOnInTheOrderOfCampaigns(t *testing.T) {
 			c.Grant(lease, 600)
 			call, _ := begin(c, elections.Campaign, &electionpb.CampaignRequest{Name: []byte("e"), Lease: lease, Value: []byte{byte('0' + lease)}})
 			calls = append(calls, call)
-			keysUnder(c, "e/", lease)
+			c.AwaitKeys("e/", lease)
 		}
 		next := func(at int) *electionpb.CampaignResponse {
 			c.Helper()
@@ -96,7 +96,7 @@ func TestElectionIsNotWonWithoutItsLease(t *testing.T) {
 		c.Grant(2, 600)
 		Ask(c, "the first", elections.Campaign, &electionpb.CampaignRequest{Name: []byte("e"), Lease: 1})
 		second, _ := begin(c, elections.Campaign, &electionpb.CampaignRequest{Name: []byte("e"), Lease: 2})
-		keysUnder(c, "e/", 2)
+		c.AwaitKeys("e/", 2)
 		revoke(c, 2)
 		if c.Server.Real() {
 			// Its turn would have come; etcd does not look whether its key is still there.
@@ -135,7 +135,7 @@ func TestElectionIsObservedFromTheCurrentLeaderOn(t *testing.T) {
 		Ask(c, "proclaim", elections.Proclaim, &electionpb.ProclaimRequest{Leader: won.Leader, Value: []byte("two")})
 		next("a new word")
 		second, _ := begin(c, elections.Campaign, &electionpb.CampaignRequest{Name: []byte("e"), Lease: 2, Value: []byte("three")})
-		keysUnder(c, "e/", 2)
+		c.AwaitKeys("e/", 2)
 		Ask(c, "proclaim again", elections.Proclaim, &electionpb.ProclaimRequest{Leader: won.Leader, Value: []byte("last")})
 		next("a value that is newer than that of the next leader")
 		Ask(c, "resign", elections.Resign, &electionpb.ResignRequest{Leader: won.Leader})

@@ -13,7 +13,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3election/v3electionpb"
-	"go.uber.org/zap"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/encoding/gzip"
@@ -92,11 +91,8 @@ func TestForbiddenPythonWatchFailsAndOtherWatchesContinue(t *testing.T) {
 	defer cancel()
 	must := func(_ any, err error) { require.NoError(t, err) }
 	connect := func(user string) *clientv3.Client {
-		c, err := clientv3.New(clientv3.Config{Endpoints: []string{server.Client}, Username: user, Password: user, Logger: zap.NewNop(),
+		return NewClient(t, clientv3.Config{Endpoints: []string{server.Client}, Username: user, Password: user,
 			DialOptions: []grpc.DialOption{grpc.WithUserAgent("grpc-python/1.60.0")}})
-		require.NoError(t, err)
-		t.Cleanup(func() { c.Close() })
-		return c
 	}
 	setup := connect("")
 	for _, name := range []string{"root", "app"} {
@@ -133,15 +129,9 @@ func TestForbiddenPythonWatchFailsAndOtherWatchesContinue(t *testing.T) {
 func TestEnablingAuthEndsOnlyUnauthenticatedWatches(t *testing.T) {
 	NeedsEtched(t)
 	server := Start(t, Etched, cheap...)
-	connect := func(user string) *clientv3.Client {
-		c, err := clientv3.New(clientv3.Config{Endpoints: []string{server.Client}, Username: user, Password: user, Logger: zap.NewNop()})
-		require.NoError(t, err)
-		t.Cleanup(func() { c.Close() })
-		return c
-	}
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	anonymous, root := connect(""), connect("root")
+	anonymous, root := ClientOf(t, server), ClientAs(t, "root", "root", server.Client)
 	_, err := anonymous.UserAdd(ctx, "root", "root")
 	require.NoError(t, err)
 	_, err = anonymous.UserGrantRole(ctx, "root", "root")

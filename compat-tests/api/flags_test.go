@@ -9,7 +9,6 @@ import (
 	"fmt"
 	"net"
 	"path/filepath"
-	"strconv"
 	"strings"
 	"syscall"
 	"testing"
@@ -149,18 +148,7 @@ func TestTheLogIsKeptWhereTheFlagSays(t *testing.T) {
 }
 
 // metric is the value of a line of /metrics without labels.
-func metric(c *Case, name string) int {
-	_, body := request(c, "GET", "/metrics")
-	for line := range strings.Lines(body) {
-		if value, found := strings.CutPrefix(line, name+" "); found {
-			number, err := strconv.ParseFloat(strings.TrimSpace(value), 64)
-			require.NoError(c, err)
-			return int(number)
-		}
-	}
-	c.Fatalf("no metric %s", name)
-	return 0
-}
+func metric(c *Case, name string) int { return int(Sample(c, c.Server.Metrics(c), name)) }
 
 func TestNothingIsSyncedWhenTheFlagSaysSo(t *testing.T) {
 	for name, flags := range map[string][]string{"as usual": nil, "unsafe": {"--unsafe-no-fsync"}} {

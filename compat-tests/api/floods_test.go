@@ -29,6 +29,7 @@ import (
 
 	"etched.local/compat-tests/support/flood"
 	. "etched.local/compat-tests/support/harness"
+	"etched.local/compat-tests/support/process"
 )
 
 const (
@@ -208,23 +209,11 @@ func startFlooded(t *testing.T) *Server {
 
 // peakMiB is the most memory that the server has used, without its program.
 func peakMiB(t *testing.T, server *Server) int {
-	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", server.Pid()))
-	require.NoError(t, err)
-	kibibytes := func(name string) int {
-		value, err := strconv.Atoi(regexp.MustCompile(name + `:\s*(\d+)`).FindStringSubmatch(string(text))[1])
-		require.NoError(t, err)
-		return value
-	}
-	return (kibibytes("VmHWM") - kibibytes("RssFile")) >> 10
+	return int(MemoryBytes(t, server.Pid(), "VmHWM")-MemoryBytes(t, server.Pid(), "RssFile")) >> 20
 }
 
 func processorTime(t *testing.T, server *Server) time.Duration {
-	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", server.Pid()))
-	require.NoError(t, err)
-	var user, system time.Duration
-	_, err = fmt.Sscan(strings.Join(strings.Fields(string(text))[13:15], " "), &user, &system)
-	require.NoError(t, err)
-	return (user + system) * 10 * time.Millisecond
+	return time.Duration(need(process.CPUSeconds(server.Pid())) * float64(time.Second))
 }
 
 // run returns the server's peak memory, and the quiet client's worst latency.

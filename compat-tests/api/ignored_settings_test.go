@@ -42,8 +42,7 @@ func TestStartAndMigrateCheckRefuseAMisplacedSecurityKey(t *testing.T) {
 	require.Error(t, err)
 	require.Contains(t, output, "malformed crl")
 
-	module := need(exec.Command("go", "list", "-m", "-f", "{{.Dir}}", "go.etcd.io/etcd/v3").Output())
-	output, err = checkSettings(data, filepath.Join(strings.TrimSpace(string(module)), "etcd.conf.yml.sample"))
+	output, err = checkSettings(data, EtcdSource(t, "etcd.conf.yml.sample"))
 	require.NoError(t, err, output)
 }
 

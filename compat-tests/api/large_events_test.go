@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"os"
 	"strings"
 	"testing"
 	"time"
@@ -77,13 +76,8 @@ func TestLongLineIsOneChunk(t *testing.T) {
 	})
 }
 
-func peakKiB(t *testing.T, server *Server) (kib int) {
-	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", server.Pid()))
-	require.NoError(t, err)
-	_, peak, _ := strings.Cut(string(status), "VmHWM:")
-	_, err = fmt.Sscan(peak, &kib)
-	require.NoError(t, err)
-	return kib
+func peakKiB(t *testing.T, server *Server) int {
+	return int(MemoryBytes(t, server.Pid(), "VmHWM") >> 10)
 }
 
 func TestStalledJSONWatchersHoldNoCopiesOfALargeResponse(t *testing.T) {

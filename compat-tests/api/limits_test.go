@@ -4,12 +4,9 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"os"
-	"strconv"
 	"strings"
 	"testing"
 
-	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -116,13 +113,4 @@ func TestDeadlinesOfTheClientAreKept(t *testing.T) {
 		c.Refused("cancelled before", err, codes.Canceled, "context canceled")
 		Ask(c, "next", c.KV.Put, &pb.PutRequest{Key: []byte("a")})
 	})
-}
-
-// residentBytes is the process's resident set.
-func residentBytes(t testing.TB, pid int) int64 {
-	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/statm", pid))
-	require.NoError(t, err)
-	pages, err := strconv.ParseInt(strings.Fields(string(text))[1], 10, 64)
-	require.NoError(t, err)
-	return pages * int64(os.Getpagesize())
 }

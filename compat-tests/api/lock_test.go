@@ -29,17 +29,6 @@ func begin[Q, A proto.Message](c *Case, call Method[Q, A], request Q) (<-chan ou
 	return done, cancel
 }
 
-// keysUnder waits until there are that many keys with the prefix.
-func keysUnder(c *Case, prefix string, count int64) {
-	c.Helper()
-	end := []byte(prefix)
-	end[len(end)-1]++
-	c.Eventually("the keys under "+prefix, func() bool {
-		answer, err := c.KV.Range(c.Context(), &pb.RangeRequest{Key: []byte(prefix), RangeEnd: end, CountOnly: true})
-		return err == nil && answer.Count == count
-	})
-}
-
 func revoke(c *Case, id int64) {
 	c.Helper()
 	Call(c, c.Lease.LeaseRevoke, &pb.LeaseRevokeRequest{ID: id})
@@ -89,7 +78,7 @@ func TestLocksComeInTheOrderOfAsking(t *testing.T) {
 			c.Grant(lease, 600)
 			call, _ := begin(c, locks.Lock, &lockpb.LockRequest{Name: []byte("n"), Lease: lease})
 			calls = append(calls, call)
-			keysUnder(c, "n/", lease)
+			c.AwaitKeys("n/", lease)
 		}
 		for at, call := range calls {
 			held := <-call
@@ -118,9 +107,9 @@ func threeLocks(c *Case, locks lockpb.LockClient) (held *lockpb.LockResponse, se
 	}
 	held = Ask(c, "the first", locks.Lock, request(1))
 	second, cancel = begin(c, locks.Lock, request(2))
-	keysUnder(c, "n/", 2)
+	c.AwaitKeys("n/", 2)
 	third, _ = begin(c, locks.Lock, request(3))
-	keysUnder(c, "n/", 3)
+	c.AwaitKeys("n/", 3)
 	return held, second, third, cancel
 }
 
@@ -152,7 +141,7 @@ func TestLockThatNobodyWaitsForAnyMoreIsWithdrawn(t *testing.T) {
 		locks := lockpb.NewLockClient(c.Conn)
 		held, _, third, cancel := threeLocks(c, locks)
 		cancel()
-		keysUnder(c, "n/", 2)
+		c.AwaitKeys("n/", 2)
 		Ask(c, "given back", locks.Unlock, &lockpb.UnlockRequest{Key: held.Key})
 		last := <-third
 		if last.err != nil {
@@ -170,7 +159,7 @@ func TestLockIsWaitedForThroughCompactions(t *testing.T) {
 		c.Grant(2, 600)
 		held := Ask(c, "the first", locks.Lock, &lockpb.LockRequest{Name: []byte("n"), Lease: 1})
 		second, _ := begin(c, locks.Lock, &lockpb.LockRequest{Name: []byte("n"), Lease: 2})
-		keysUnder(c, "n/", 2)
+		c.AwaitKeys("n/", 2)
 		for range 5 {
 			revision := c.Put("other", "x").Header.Revision
 			Call(c, c.KV.Compact, &pb.CompactionRequest{Revision: revision, Physical: true})

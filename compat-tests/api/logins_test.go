@@ -7,10 +7,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -67,11 +65,8 @@ func TestClientsWithPasswordsGoOnAfterARestart(t *testing.T) {
 			return err
 		}
 		for i := range clients {
-			config := clientv3.Config{Endpoints: []string{c.Server.Client}, Logger: zap.NewNop(), Username: "root", Password: "pw-root"}
-			client, err := clientv3.New(config)
-			require.NoError(c, err)
-			c.Cleanup(func() { client.Close() })
-			clients[i] = client
+			config := clientv3.Config{Endpoints: []string{c.Server.Client}, Username: "root", Password: "pw-root"}
+			clients[i] = NewClient(c, config)
 		}
 		together(c, "puts", len(clients), put)
 		c.Server.Stop(c)

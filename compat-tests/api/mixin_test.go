@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"io/fs"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
 	"sort"
@@ -21,13 +20,10 @@ import (
 // mixinMetrics are the metrics that the dashboard and the alerts which come with etcd ask for.
 func mixinMetrics(t *testing.T) []string {
 	t.Helper()
-	dir, err := exec.Command("go", "list", "-m", "-f", "{{.Dir}}", "go.etcd.io/etcd/v3").Output()
-	require.NoError(t, err)
 	// In an expression a metric is followed by its labels, by its range or by a bracket or comparison.
 	name := regexp.MustCompile(`\b((?:etcd|grpc_server|process)_[a-z0-9_]+)(?:\{|\[|\s*\))`)
 	found, folders := map[string]bool{}, map[string]int{}
-	root := filepath.Join(strings.TrimSpace(string(dir)), "contrib", "mixin")
-	err = filepath.WalkDir(root, func(path string, entry fs.DirEntry, err error) error {
+	err := filepath.WalkDir(EtcdSource(t, "contrib/mixin"), func(path string, entry fs.DirEntry, err error) error {
 		if err != nil || filepath.Ext(path) != ".libsonnet" {
 			return err
 		}

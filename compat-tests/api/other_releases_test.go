@@ -144,10 +144,7 @@ func TestEtcd38GateAndObsoleteDebugVariableOnlyWarn(t *testing.T) {
 	s := StartIn(t, Etched, []string{"ETCD_DEBUG=true"}, "--feature-gates=NonBlockingDefrag=false")
 	require.Contains(t, s.Log(), "a defragmentation never blocks requests")
 	require.Contains(t, s.Log(), "ETCD_DEBUG is a setting of an older etcd; it has no effect")
-	response, err := http.Get(s.URL() + "/debug/pprof/cmdline")
-	require.NoError(t, err)
-	response.Body.Close()
-	require.Equal(t, http.StatusNotFound, response.StatusCode)
+	require.Equal(t, http.StatusNotFound, HTTPStatus(s.URL()+"/debug/pprof/cmdline"))
 }
 
 func TestBudgetLogKeepsReleasedFields(t *testing.T) {

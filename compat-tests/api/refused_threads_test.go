@@ -2,7 +2,6 @@ package api
 
 import (
 	"fmt"
-	"os/exec"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -21,11 +20,10 @@ func TestServerKeepsServingWhenThreadCreationFails(t *testing.T) {
 		return []string{"setpriv", "--reuid=54329", "--inh-caps=+dac_override", "--ambient-caps=+dac_override", program}
 	}
 	server := StartBy(t, Etched, Way{Through: asUser})
-	output, err := exec.Command("setpriv", "--reuid=54329", "prlimit", "--nproc=1:", fmt.Sprint("--pid=", server.Pid())).CombinedOutput()
-	require.NoError(t, err, "%s", output)
+	RunProgram(t, "setpriv", "--reuid=54329", "prlimit", "--nproc=1:", fmt.Sprint("--pid=", server.Pid()))
 	kv := pb.NewKVClient(server.Dial(t))
 	for key := range byte(8) {
-		_, err = kv.Put(t.Context(), &pb.PutRequest{Key: []byte{key}, Value: make([]byte, 256<<10)})
+		_, err := kv.Put(t.Context(), &pb.PutRequest{Key: []byte{key}, Value: make([]byte, 256<<10)})
 		require.NoError(t, err)
 	}
 	list, err := kv.Range(t.Context(), &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})

@@ -4,8 +4,6 @@ import (
 	"bytes"
 	"crypto/rand"
 	"fmt"
-	"io"
-	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -19,18 +17,7 @@ import (
 
 // damageFile flips a bit at each place of the store's file that has this marker, because free pages may have it too.
 func damageFile(t *testing.T, server *Server, marker []byte) {
-	file, err := os.OpenFile(filepath.Join(server.DataDir, "member/snap/db"), os.O_RDWR, 0)
-	require.NoError(t, err)
-	defer file.Close()
-	data, err := io.ReadAll(file)
-	require.NoError(t, err)
-	require.True(t, bytes.Contains(data, marker))
-	for offset := 0; bytes.Contains(data[offset:], marker); {
-		offset += bytes.Index(data[offset:], marker)
-		data[offset] ^= 1
-		_, err := file.WriteAt(data[offset:offset+1], int64(offset))
-		require.NoError(t, err)
-	}
+	FlipBitsAt(t, filepath.Join(server.DataDir, "member/snap/db"), string(marker))
 }
 
 // A store of more than 256 MiB has a saved key index.

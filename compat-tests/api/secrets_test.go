@@ -2,8 +2,6 @@ package api
 
 import (
 	"context"
-	"io"
-	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -19,17 +17,6 @@ import (
 
 // marker is a part of every secret in these tests.
 const marker = "73519846"
-
-func pageText(t *testing.T, url string) string {
-	t.Helper()
-	response, err := http.Get(url)
-	require.NoError(t, err)
-	defer response.Body.Close()
-	body, err := io.ReadAll(response.Body)
-	require.NoError(t, err)
-	require.Equal(t, http.StatusOK, response.StatusCode, url)
-	return string(body)
-}
 
 func TestNoPageOrLogShowsASecretFromTheSettings(t *testing.T) {
 	t.Parallel()
@@ -57,10 +44,10 @@ func TestNoPageOrLogShowsASecretFromTheSettings(t *testing.T) {
 			}
 			s := StartIn(t, Etched, env, flags...)
 			for _, path := range []string{"/debug/vars", "/debug/pprof/cmdline", "/metrics", "/health", "/readyz?verbose"} {
-				assert.NotContains(t, pageText(t, s.URL()+path), marker, path)
+				assert.NotContains(t, Page(t, s.URL()+path), marker, path)
 			}
-			assert.NotContains(t, pageText(t, "http://"+s.Peer+"/members"), marker)
-			assert.Contains(t, pageText(t, s.URL()+"/debug/vars"), "--log-level=debug")
+			assert.NotContains(t, Page(t, "http://"+s.Peer+"/members"), marker)
+			assert.Contains(t, Page(t, s.URL()+"/debug/vars"), "--log-level=debug")
 			s.Stop(t)
 			assert.NotContains(t, s.Log(), marker)
 			assert.Len(t, s.Lines("starting an etcd server"), 1)

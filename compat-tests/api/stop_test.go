@@ -88,7 +88,7 @@ func TestWaitingCallsDoNotHoldUpTheEndOfTheServer(t *testing.T) {
 		}
 		follow("lock", func(ctx context.Context) (func() error, error) {
 			waiting, _ := begin(c, locks.Lock, &lockpb.LockRequest{Name: name, Lease: 8})
-			keysUnder(c, "n/", 2)
+			c.AwaitKeys("n/", 2)
 			return func() error { return (<-waiting).err }, nil
 		})
 		follow("renewals", func(ctx context.Context) (func() error, error) {

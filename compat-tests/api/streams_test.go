@@ -59,9 +59,9 @@ func TestAThousandStreamsOfLargeEventsOnOneConnectionStarveNobody(t *testing.T) 
 				ended <- all()
 			}()
 		}
-		before := residentBytes(c, c.Server.Pid())
+		before := MemoryBytes(c, c.Server.Pid(), "VmRSS")
 		bounded := func() {
-			if grown := residentBytes(c, c.Server.Pid()) - before; grown > grownMax {
+			if grown := MemoryBytes(c, c.Server.Pid(), "VmRSS") - before; grown > grownMax {
 				c.Fatalf("the server has %d MiB more than before", grown>>20)
 			}
 		}

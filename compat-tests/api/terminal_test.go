@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	. "etched.local/compat-tests/support/harness"
+	"etched.local/compat-tests/support/process"
 )
 
 // size of a terminal, as the system takes it.
@@ -50,17 +51,15 @@ func onTerminal(t *testing.T, kind Kind, size size, variables ...string) []strin
 func onTerminalUntil(t *testing.T, last string, kind Kind, size size, variables ...string) (lines []string) {
 	t.Helper()
 	ours, theirs := openTerminal(t, size)
-	address, peer := "http://"+FreePort(t), "http://"+FreePort(t)
-	server := exec.Command(Binary(string(kind)), "--data-dir", t.TempDir(), "--listen-client-urls", address, "--advertise-client-urls", address,
-		"--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer, "--initial-cluster", "default="+peer)
+	member := &process.Member{Name: "default", DataDir: t.TempDir(), ClientURL: "http://" + FreePort(t), PeerURL: "http://" + FreePort(t)}
+	member.InitialCluster = process.InitialCluster(member)
+	server := exec.Command(Binary(string(kind)), member.Flags()...)
 	server.Env = append(append(os.Environ(), "TERM=xterm", "CI="), variables...)
 	server.Stderr = theirs
-	server.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	require.NoError(t, server.Start())
+	run := Background(t, server)
+	defer run.Kill()
 	theirs.Close()
-	late := time.AfterFunc(Deadline, func() { _ = server.Process.Kill() })
-	defer late.Stop()
-	defer func() { _ = server.Process.Kill(); _ = server.Wait() }()
+	defer time.AfterFunc(Deadline, run.Kill).Stop()
 	for text := bufio.NewScanner(ours); text.Scan(); {
 		lines = append(lines, text.Text())
 		if strings.Contains(text.Text(), last) {

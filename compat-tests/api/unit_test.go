@@ -10,7 +10,6 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -108,26 +107,18 @@ func writeAndRead(t *testing.T, client string, identity credentials.TransportCre
 // awaitReady runs a command until the test ends, and waits until it has told the init daemon that it serves.
 func awaitReady(t *testing.T, words, environment []string) {
 	t.Helper()
-	folder := t.TempDir()
-	socket, log := filepath.Join(folder, "notify"), need(os.Create(filepath.Join(folder, "log")))
-	defer log.Close()
+	socket := filepath.Join(t.TempDir(), "notify")
 	daemon, err := net.ListenUnixgram("unixgram", &net.UnixAddr{Name: socket, Net: "unixgram"})
 	require.NoError(t, err)
 	defer daemon.Close()
 	command := exec.Command(words[0], words[1:]...)
 	command.Env = append(environment, "NOTIFY_SOCKET="+socket)
-	command.Stdout, command.Stderr = log, log
-	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	require.NoError(t, command.Start())
-	t.Cleanup(func() {
-		_ = command.Process.Kill()
-		_ = command.Wait()
-	})
+	Background(t, command)
 	_ = daemon.SetReadDeadline(time.Now().Add(2 * Deadline))
 	said := make([]byte, 100)
 	length, err := daemon.Read(said)
 	if err != nil || string(said[:length]) != "READY=1" {
-		t.Fatalf("the init daemon was told %q: %v\n%s", said[:length], err, need(os.ReadFile(log.Name())))
+		t.Fatalf("the init daemon was told %q: %v", said[:length], err)
 	}
 }
 

@@ -3,8 +3,6 @@ package api
 import (
 	"crypto/rand"
 	"fmt"
-	"io"
-	"net/http"
 	"strings"
 	"testing"
 	"time"
@@ -103,13 +101,9 @@ func TestStoreIsCheckedAtStartupAndLaterCorruptReadStopsServer(t *testing.T) {
 	server.Stop(t)
 	server.Restart(t)
 	Within(t, time.Minute, "the end of the check", func() bool {
-		response, err := http.Get(server.URL() + "/metrics")
-		require.NoError(t, err)
-		defer response.Body.Close()
-		body, err := io.ReadAll(response.Body)
-		require.NoError(t, err)
-		return strings.Contains(string(body), "\netched_store_check_progress_ratio 1\n") &&
-			!strings.Contains(string(body), "\netched_store_check_completed_timestamp_seconds 0\n")
+		body := server.Metrics(t)
+		return strings.Contains(body, "\netched_store_check_progress_ratio 1\n") &&
+			!strings.Contains(body, "\netched_store_check_completed_timestamp_seconds 0\n")
 	})
 	damageFile(t, server, marker)
 	maintenance := pb.NewMaintenanceClient(server.Dial(t))

@@ -6,7 +6,6 @@ package clusters
 import (
 	"context"
 	"fmt"
-	"os/exec"
 	"slices"
 	"strings"
 	"testing"
@@ -15,7 +14,6 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 	"google.golang.org/grpc/codes"
 
 	. "etched.local/compat-tests/support/harness"
@@ -36,13 +34,7 @@ func each(t *testing.T, body func(t *testing.T, kinds []Kind)) {
 	}
 }
 
-func client(t *testing.T, s *Server) *clientv3.Client {
-	t.Helper()
-	c, err := clientv3.New(clientv3.Config{Endpoints: []string{s.Client}, DialTimeout: Deadline, Logger: zap.NewNop()})
-	require.NoError(t, err)
-	t.Cleanup(func() { c.Close() })
-	return c
-}
+func client(t *testing.T, s *Server) *clientv3.Client { return ClientOf(t, s) }
 
 func soon(t *testing.T) context.Context {
 	ctx, cancel := context.WithTimeout(context.Background(), Deadline)
@@ -411,17 +403,6 @@ func byName(members []*pb.Member) {
 	slices.SortFunc(members, func(one, other *pb.Member) int { return strings.Compare(one.Name, other.Name) })
 }
 
-// back makes a member of ours, which has ended, one of etcd's.
-func back(t *testing.T, s *Server) {
-	t.Helper()
-	out := s.DataDir + ".etcd"
-	command := exec.Command(Binary("etchedutl"), "migrate", "--to", "etcd", "--data-dir", s.DataDir, "--out-dir", out)
-	if output, err := command.CombinedOutput(); err != nil {
-		t.Fatalf("%v\n%s", err, output)
-	}
-	s.Kind, s.DataDir = Etcd, out
-}
-
 func TestAClusterOfEtchedBecomesOneOfEtcdMemberByMember(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
@@ -435,7 +416,7 @@ func TestAClusterOfEtchedBecomesOneOfEtcdMemberByMember(t *testing.T) {
 			s.Kill()
 		}
 		put(t, client(t, members[(round+1)%3]), fmt.Sprint("without", round), "v")
-		back(t, s)
+		s.ConvertToEtcd(t)
 		s.Restart(t)
 		get(t, client(t, s), fmt.Sprint("without", round), "v")
 		put(t, client(t, s), fmt.Sprint("with", round), "v")
@@ -456,7 +437,7 @@ func TestAClusterOfEtchedBecomesOneOfEtcdAtOnce(t *testing.T) {
 		s.Kill()
 	}
 	for _, s := range members {
-		back(t, s)
+		s.ConvertToEtcd(t)
 	}
 	RestartAll(t, members)
 	getKeys(t, members, 300)

@@ -2,8 +2,6 @@ package clusters
 
 import (
 	"context"
-	"io"
-	"net/http"
 	"regexp"
 	"testing"
 
@@ -64,10 +62,5 @@ func TestAMemberIsAKnownPeerUntilItIsRemoved(t *testing.T) {
 // knownPeers is how many members have this value at /metrics.
 func knownPeers(t *testing.T, s *Server, value string) int {
 	t.Helper()
-	answer, err := http.Get(s.URL() + "/metrics")
-	require.NoError(t, err)
-	defer answer.Body.Close()
-	body, err := io.ReadAll(answer.Body)
-	require.NoError(t, err)
-	return len(regexp.MustCompile(`(?m)^etcd_network_known_peers{.*} `+value+`$`).FindAll(body, -1))
+	return len(regexp.MustCompile(`(?m)^etcd_network_known_peers{.*} `+value+`$`).FindAllString(s.Metrics(t), -1))
 }

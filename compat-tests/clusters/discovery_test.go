@@ -112,12 +112,7 @@ func TestDiscoveryGoesOverTLSAndWithAUser(t *testing.T) {
 			}
 		}
 	}
-	_, added := c.UserAdd(soon(t), "root", "secret")
-	_, granted := c.UserGrantRole(soon(t), "root", "root")
-	_, enabled := c.AuthEnable(soon(t))
-	if added != nil || granted != nil || enabled != nil {
-		t.Fatal(added, granted, enabled)
-	}
+	enableAuthWithRoot(t, service)
 	for _, kind := range []Kind{Etcd, Etched} {
 		for number, way := range ways {
 			flags := append([]string{"--discovery-token=" + token(kind, number),

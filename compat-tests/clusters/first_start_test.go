@@ -80,30 +80,15 @@ func TestFirstStartListensBeforeContactingPeers(t *testing.T) {
 // countingProxy counts the connections that `target` refuses. Like the proxy of etcd's robustness suite, it then leaves
 // the caller waiting.
 func countingProxy(t *testing.T, target string, refused *atomic.Int64) string {
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	t.Cleanup(func() { listener.Close() })
-	forward := func(in net.Conn) {
-		defer in.Close()
+	return ServeTCP(t, func(in net.Conn) {
 		out, err := net.Dial("tcp", target)
 		if err != nil {
 			refused.Add(1)
 			_, _ = io.Copy(io.Discard, in)
 			return
 		}
-		defer out.Close()
-		go func() {
-			_, _ = io.Copy(in, out)
-			in.Close()
-		}()
-		_, _ = io.Copy(out, in)
-	}
-	go func() {
-		for in, err := listener.Accept(); err == nil; in, err = listener.Accept() {
-			go forward(in)
-		}
-	}()
-	return listener.Addr().String()
+		Splice(in, out)
+	})
 }
 
 // refusedAtFirstStart starts three members together behind proxies, and counts until all serve.
@@ -157,8 +142,8 @@ func TestEtcdJoinsAfterContactingMemberWithoutWAL(t *testing.T) {
 	put(t, client(t, source), "key", "first")
 	file := filepath.Join(t.TempDir(), "snapshot")
 	initial := "--initial-cluster=" + cluster.Initial()
-	runTool(t, "etcdctl", "--endpoints", source.Client, "snapshot", "save", file)
-	runTool(t, "etcdutl", "snapshot", "restore", file, initial, "--name", restored.Name(), "--data-dir", restored.DataDir,
+	RunTool(t, "etcdctl", "--endpoints", source.Client, "snapshot", "save", file)
+	RunTool(t, "etcdutl", "snapshot", "restore", file, initial, "--name", restored.Name(), "--data-dir", restored.DataDir,
 		"--initial-advertise-peer-urls", restored.PeerURL())
 	restored.Launch(t, initial)
 	Within(t, time.Minute, "a member list", func() bool { return peerStatus(restored, "/members") == http.StatusOK })

@@ -8,8 +8,6 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
-	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 
 	. "etched.local/compat-tests/support/harness"
 )
@@ -20,16 +18,6 @@ const (
 	imageRefusal    = "would have full access"
 	imagePassword   = "ETCD_ROOT_PASSWORD=secret"
 )
-
-func imageRoot(t *testing.T, s *Server) *clientv3.Client {
-	t.Helper()
-	c, err := clientv3.New(clientv3.Config{
-		Endpoints: []string{s.Client}, Username: "root", Password: "secret", DialTimeout: Deadline, Logger: zap.NewNop(),
-	})
-	require.NoError(t, err)
-	t.Cleanup(func() { c.Close() })
-	return c
-}
 
 func TestNonrootImageServesOtherHostsOnlyWithProtectionOrOptOut(t *testing.T) {
 	t.Parallel()
@@ -54,20 +42,14 @@ func TestNonrootImageServesOtherHostsOnlyWithProtectionOrOptOut(t *testing.T) {
 
 		s.SetEnv(imageOptOut)
 		s.RestartWith(t, clientsAnywhere)
-		c := client(t, s)
-		get(t, c, "key", "on loopback")
-		_, err := c.UserAdd(soon(t), "root", "secret")
-		require.NoError(t, err)
-		_, err = c.UserGrantRole(soon(t), "root", "root")
-		require.NoError(t, err)
-		_, err = c.AuthEnable(soon(t))
-		require.NoError(t, err)
+		get(t, client(t, s), "key", "on loopback")
+		enableAuthWithRoot(t, s)
 		s.Stop(t)
 
 		s.SetEnv("ALLOW_NONE_AUTHENTICATION=no")
 		s.RestartWith(t, clientsAnywhere)
-		root := imageRoot(t, s)
-		_, err = root.AuthDisable(soon(t))
+		root := rootClient(t, s.Client)
+		_, err := root.AuthDisable(soon(t))
 		require.ErrorContains(t, err, imageOptOut)
 		get(t, root, "key", "on loopback")
 
@@ -87,7 +69,7 @@ func TestNonrootImageAcceptsARootPasswordAfterARefusedFirstStart(t *testing.T) {
 		require.Equal(t, 1, s.Ended(t))
 		s.SetEnv(imagePassword)
 		cluster.Begin(t)
-		put(t, imageRoot(t, s), "key", "of root")
+		put(t, rootClient(t, s.Client), "key", "of root")
 	})
 }
 
@@ -99,7 +81,7 @@ func TestNonrootImageJoinsAClusterWithUsersAndExitsIfTheyAreDisabled(t *testing.
 		first, second := cluster.Members[0], cluster.Prepare(t, Etched)
 		first.SetEnv(imagePassword)
 		cluster.Begin(t)
-		root := imageRoot(t, first)
+		root := rootClient(t, first.Client)
 		put(t, root, "key", "of root")
 		_, err := root.MemberAddAsLearner(soon(t), []string{second.PeerURL()})
 		require.NoError(t, err)

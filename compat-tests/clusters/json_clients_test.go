@@ -69,9 +69,7 @@ func TestJSONWriteWaitingForQuorumIsCanceledOnDisconnect(t *testing.T) {
 	write, renewal := sendJSON(t, first, "kv/put", "k"), sendJSON(t, first, "lease/keepalive", "")
 	assert.Equal(t, http.StatusOK, readHTTPStatus(t, sendJSON(t, first, "kv/range", "k")))
 	// This probe ends after the server's request timeout.
-	probe, err := http.Get(first.URL() + "/readyz")
-	require.NoError(t, err)
-	require.NoError(t, probe.Body.Close())
+	require.NotZero(t, HTTPStatus(first.URL()+"/readyz"))
 	abandon("abandoned after a restart")
 	second.Launch(t)
 	assert.Equal(t, http.StatusOK, readHTTPStatus(t, write))

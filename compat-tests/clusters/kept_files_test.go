@@ -83,7 +83,7 @@ func TestManualDefragmentationDeletesEtcdsDatabaseOnceItIsCompacted(t *testing.T
 func TestOfflineDefragmentationDeletesEtcdsDatabaseButAnAutomaticOneDoesNot(t *testing.T) {
 	s, kept := convertedServer(t)
 	s.Stop(t)
-	runTool(t, "etchedutl", "defrag", "--data-dir="+s.DataDir)
+	RunTool(t, "etchedutl", "defrag", "--data-dir="+s.DataDir)
 	require.FileExists(t, kept)
 	s.Restart(t)
 	c, value := client(t, s), make([]byte, 1<<20)
@@ -98,7 +98,7 @@ func TestOfflineDefragmentationDeletesEtcdsDatabaseButAnAutomaticOneDoesNot(t *t
 	awaitLine(t, s, "finished defragmenting")
 	s.Stop(t)
 	require.FileExists(t, kept)
-	runTool(t, "etchedutl", "defrag", "--data-dir="+s.DataDir)
+	RunTool(t, "etchedutl", "defrag", "--data-dir="+s.DataDir)
 	require.NoFileExists(t, kept)
 }
 

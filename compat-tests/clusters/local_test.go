@@ -1,7 +1,6 @@
 package clusters
 
 import (
-	"bufio"
 	"crypto/tls"
 	"fmt"
 	"net"
@@ -11,78 +10,47 @@ import (
 	"regexp"
 	"runtime"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 
 	. "etched.local/compat-tests/support/harness"
+	"etched.local/compat-tests/support/process"
 )
 
 // local is a run of packaging/local-cluster.
-type local struct {
-	command *exec.Cmd
-	done    chan struct{}
-	mu      sync.Mutex
-	lines   []string
-}
+type local struct{ *process.Process }
 
 // startLocal runs the script in a group of processes of its own, as a shell does.
 func startLocal(t *testing.T, env []string, args ...string) *local {
 	t.Helper()
 	_, here, _, _ := runtime.Caller(0)
 	script := filepath.Join(filepath.Dir(here), "..", "..", "packaging", "local-cluster")
-	l := &local{command: exec.Command(script, args...), done: make(chan struct{})}
-	l.command.Env = append(append(os.Environ(), "ETCHED_BIN="+Binary(string(Etched))), env...)
-	l.command.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	output, err := l.command.StdoutPipe()
-	require.NoError(t, err)
-	l.command.Stderr = l.command.Stdout
-	require.NoError(t, l.command.Start())
-	go func() {
-		defer close(l.done)
-		for lines := bufio.NewScanner(output); lines.Scan(); {
-			l.mu.Lock()
-			l.lines = append(l.lines, lines.Text())
-			l.mu.Unlock()
-		}
-		_ = l.command.Wait()
-	}()
-	t.Cleanup(func() {
-		_ = syscall.Kill(-l.command.Process.Pid, syscall.SIGKILL)
-		<-l.done
-	})
+	command := exec.Command(script, args...)
+	command.Env = append(append(os.Environ(), "ETCHED_BIN="+Binary(string(Etched))), env...)
+	command.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	l := &local{Background(t, command)}
+	t.Cleanup(func() { _ = syscall.Kill(-l.Pid(), syscall.SIGKILL) })
 	return l
 }
 
 // said waits until a line holds this.
 func (l *local) said(t *testing.T, text string) {
 	t.Helper()
-	Within(t, 20*time.Second, "a line with "+text, func() bool {
-		l.mu.Lock()
-		defer l.mu.Unlock()
-		return strings.Contains(strings.Join(l.lines, "\n"), text)
-	})
+	require.NoError(t, l.Await(text, 20*time.Second))
 }
 
 // end sends what Ctrl-C sends, to the whole group.
 func (l *local) end(t *testing.T, signal syscall.Signal, to int) {
 	t.Helper()
 	require.NoError(t, syscall.Kill(to, signal))
-	select {
-	case <-l.done:
-	case <-time.After(20 * time.Second):
-		t.Fatalf("it does not end\n%s", strings.Join(l.lines, "\n"))
-	}
-	if code := l.command.ProcessState.ExitCode(); code != 0 {
-		t.Fatalf("exit code %d\n%s", code, strings.Join(l.lines, "\n"))
-	}
+	require.True(t, l.Wait(20*time.Second), "it does not end")
+	require.Zero(t, l.State().ExitCode())
 	prefix := regexp.MustCompile(`^m[123] \| `)
-	for _, line := range l.lines {
+	for _, line := range l.Log().Lines() {
 		if !prefix.MatchString(line) {
 			t.Fatalf("who says %q?", line)
 		}
@@ -114,14 +82,11 @@ func TestOneCommandStartsAndEndsALocalCluster(t *testing.T) {
 				args = append(args, "--tls")
 			}
 			dial := func(number int) *clientv3.Client {
-				config := clientv3.Config{Endpoints: []string{scheme + "://127.0.0.1:" + clients[number]}, Logger: zap.NewNop()}
+				config := clientv3.Config{Endpoints: []string{scheme + "://127.0.0.1:" + clients[number]}}
 				if scheme == "https" {
 					config.TLS = &tls.Config{InsecureSkipVerify: true}
 				}
-				c, err := clientv3.New(config)
-				require.NoError(t, err)
-				t.Cleanup(func() { c.Close() })
-				return c
+				return NewClient(t, config)
 			}
 			all := startLocal(t, env, append(args, "--", "--quota-backend-bytes", "12345678")...)
 			for number := range 3 {
@@ -132,10 +97,9 @@ func TestOneCommandStartsAndEndsALocalCluster(t *testing.T) {
 				t.Fatal(status, err)
 			}
 			again := startLocal(t, env, append(args, "m2")...)
-			<-again.done
-			if code := again.command.ProcessState.ExitCode(); code != 2 || again.lines[0] != "local-cluster: m2 is already running" {
-				t.Fatal(code, again.lines)
-			}
+			<-again.Exited()
+			require.Equal(t, 2, again.State().ExitCode())
+			require.Equal(t, "local-cluster: m2 is already running", again.Log().Lines()[0])
 			pid, err := os.ReadFile(filepath.Join(data, "m2.pid"))
 			require.NoError(t, err)
 			var second int
@@ -148,8 +112,8 @@ func TestOneCommandStartsAndEndsALocalCluster(t *testing.T) {
 			back := startLocal(t, env, append(args, "m2")...)
 			back.said(t, "ready to serve client requests")
 			get(t, dial(1), "without", "v")
-			back.end(t, syscall.SIGINT, -back.command.Process.Pid)
-			all.end(t, syscall.SIGTERM, all.command.Process.Pid)
+			back.end(t, syscall.SIGINT, -back.Pid())
+			all.end(t, syscall.SIGTERM, all.Pid())
 			for _, name := range []string{"m1", "m2", "m3"} {
 				all.said(t, name+" exited with status")
 				if pid, err := os.ReadFile(filepath.Join(data, name+".pid")); err != nil || len(pid) != 0 {
@@ -163,7 +127,7 @@ func TestOneCommandStartsAndEndsALocalCluster(t *testing.T) {
 					return err == nil && len(answer.Kvs) == 1
 				})
 			}
-			kept.end(t, syscall.SIGINT, -kept.command.Process.Pid)
+			kept.end(t, syscall.SIGINT, -kept.Pid())
 		})
 	}
 }

@@ -15,7 +15,6 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 
 	. "etched.local/compat-tests/support/harness"
 )
@@ -100,11 +99,9 @@ func TestServerWithoutWALAllowsLoginAndSnapshotAndEndsNoLease(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	s := Start(t, Etched, "--bcrypt-cost=4")
-	runTool(t, "etcdctl", "user", "add", "root:root", "--command-timeout=1m", "--endpoints="+s.Client)
-	runTool(t, "etcdctl", "auth", "enable", "--command-timeout=1m", "--endpoints="+s.Client)
-	c, err := clientv3.New(clientv3.Config{Endpoints: []string{s.Client}, Username: "root", Password: "root", Logger: zap.NewNop()})
-	require.NoError(t, err)
-	defer c.Close()
+	RunTool(t, "etcdctl", "user", "add", "root:root", "--command-timeout=1m", "--endpoints="+s.Client)
+	RunTool(t, "etcdctl", "auth", "enable", "--command-timeout=1m", "--endpoints="+s.Client)
+	c := ClientAs(t, "root", "root", s.Client)
 	renewed, err := c.Grant(soon(t), 600)
 	require.NoError(t, err)
 	short, err := c.Grant(soon(t), 3)
@@ -166,8 +163,8 @@ func TestClusterWithoutAnyWALAllowsLoginAndSnapshot(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, StableLeader, "--bcrypt-cost=4").Members
-	runTool(t, "etcdctl", "user", "add", "root:root", "--command-timeout=1m", "--endpoints="+members[0].Client)
-	runTool(t, "etcdctl", "auth", "enable", "--command-timeout=1m", "--endpoints="+members[0].Client)
+	RunTool(t, "etcdctl", "user", "add", "root:root", "--command-timeout=1m", "--endpoints="+members[0].Client)
+	RunTool(t, "etcdctl", "auth", "enable", "--command-timeout=1m", "--endpoints="+members[0].Client)
 	for _, s := range members {
 		require.NoError(t, os.Remove(lastSegment(t, s)))
 	}
@@ -196,7 +193,7 @@ func TestLoginAndSnapshotWorkBehindAWriteThatCannotCommit(t *testing.T) {
 	defer cancel()
 	_, err := leader.Put(briefly, &pb.PutRequest{Key: []byte("never")})
 	require.Error(t, err)
-	runTool(t, "etcdctl", "snapshot", "save", filepath.Join(t.TempDir(), "snapshot.db"), "--user=root:secret",
+	RunTool(t, "etcdctl", "snapshot", "save", filepath.Join(t.TempDir(), "snapshot.db"), "--user=root:secret",
 		"--dial-timeout=1m", "--endpoints="+members[1].Client)
 }
 

@@ -5,7 +5,6 @@ import (
 	"crypto/x509/pkix"
 	"encoding/pem"
 	"fmt"
-	"io"
 	"net"
 	"net/http"
 	"net/netip"
@@ -22,7 +21,6 @@ import (
 	"golang.org/x/net/dns/dnsmessage"
 
 	. "etched.local/compat-tests/support/harness"
-	"etched.local/compat-tests/support/process"
 )
 
 // withPeerTLS are the flags for a peer certificate and a file of CAs, which may be none.
@@ -170,9 +168,7 @@ func TestClusterFormsIfFirstResolvedAddressIsUnresponsive(t *testing.T) {
 			address, endpoint := FreePort(t), strings.Replace(members[0].Client, "127.0.0.1", "peers.test", 1)
 			command := exec.Command(Binary(string(Etched)), kind, "start", "--listen-addr="+address, "--endpoints="+endpoint)
 			command.Dir = t.TempDir()
-			proxy, err := process.Start(command, io.Discard)
-			require.NoError(t, err)
-			defer proxy.Kill()
+			Background(t, command)
 			get(t, client(t, &Server{Client: address}), "k", "v")
 		}
 	})

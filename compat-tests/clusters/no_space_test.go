@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os/exec"
 	"path/filepath"
-	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -21,14 +20,12 @@ func refuseCalls(t *testing.T, s *Server, call, pattern string) (allow func()) {
 	files, err := filepath.Glob(filepath.Join(s.DataDir, "member", pattern))
 	require.NoError(t, err)
 	tracer := exec.Command("strace", "-f", "-p", fmt.Sprint(s.Pid()), "-P", files[0], "-e", "trace="+call, "-e", "inject="+call+":error=ENOSPC")
-	require.NoError(t, tracer.Start())
-	allow = sync.OnceFunc(func() {
+	run := Background(t, tracer)
+	return func() {
 		// It has exited already if the server has.
-		_ = tracer.Process.Signal(syscall.SIGTERM)
-		_ = tracer.Wait()
-	})
-	t.Cleanup(allow)
-	return allow
+		run.Signal(syscall.SIGTERM)
+		<-run.Exited()
+	}
 }
 
 func TestMemberWaitsForSpaceAfterFailedWriteAndKeepsAcknowledgedWrites(t *testing.T) {

@@ -2,8 +2,6 @@ package clusters
 
 import (
 	"fmt"
-	"io"
-	"net/http"
 	"os"
 	"regexp"
 	"slices"
@@ -45,12 +43,7 @@ func rests(t *testing.T, s *Server) {
 	var before []string
 	same := 0
 	Within(t, 20*time.Second, "a disk at rest", func() bool {
-		answer, err := http.Get(s.URL() + "/metrics")
-		require.NoError(t, err)
-		defer answer.Body.Close()
-		text, err := io.ReadAll(answer.Body)
-		require.NoError(t, err)
-		now := syncs.FindAllString(string(text), -1)
+		now := syncs.FindAllString(s.Metrics(t), -1)
 		if len(now) != 2 {
 			t.Fatalf("no such metrics: %v", now)
 		}

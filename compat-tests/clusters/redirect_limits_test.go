@@ -9,7 +9,6 @@ import (
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
-	"go.uber.org/zap"
 
 	. "etched.local/compat-tests/support/harness"
 )
@@ -29,7 +28,7 @@ func TestHighLatencyMemberRedirectsOnlyWhilePartitioned(t *testing.T) {
 
 	isolate(relays, distant, id(t, distant))
 	awaitImpairment(t, distant, "no_leader")
-	requireRedirectedWrites(t, clientOfAll(t, members), distant)
+	requireRedirectedWrites(t, ClientOf(t, members...), distant)
 }
 
 //test:timed
@@ -43,9 +42,7 @@ func TestRequestWithoutDeadlineWaitsForQuorum(t *testing.T) {
 	members[0].Launch(t)
 	awaitImpairment(t, members[0], "unpublished")
 	// With the default of 100 attempts, a wrong server would fail only after 13 s.
-	c, err := clientv3.New(clientv3.Config{Endpoints: []string{members[0].Client}, MaxUnaryRetries: 25, Logger: zap.NewNop()})
-	require.NoError(t, err)
-	defer c.Close()
+	c := NewClient(t, clientv3.Config{Endpoints: []string{members[0].Client}, MaxUnaryRetries: 25})
 	written := make(chan error, 1)
 	go func() {
 		_, err := c.Put(t.Context(), "k", "v")

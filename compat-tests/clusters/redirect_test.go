@@ -27,18 +27,6 @@ import (
 
 const redirectClients = "--feature-gates=RedirectClients=true"
 
-func clientOfAll(t *testing.T, members []*Server) *clientv3.Client {
-	t.Helper()
-	config := clientv3.Config{DialTimeout: Deadline, Logger: zap.NewNop()}
-	for _, s := range members {
-		config.Endpoints = append(config.Endpoints, s.Client)
-	}
-	c, err := clientv3.New(config)
-	require.NoError(t, err)
-	t.Cleanup(func() { c.Close() })
-	return c
-}
-
 func awaitImpairment(t *testing.T, s *Server, reasons ...string) {
 	t.Helper()
 	Within(t, time.Minute, "an impaired member", func() bool {
@@ -122,7 +110,7 @@ func TestLeaderlessMemberRedirectsOnlyWithFeatureGate(t *testing.T) {
 				require.False(t, hasRefused(isolated, "Txn"))
 				return
 			}
-			requireRedirectedWrites(t, clientOfAll(t, members), isolated)
+			requireRedirectedWrites(t, ClientOf(t, members...), isolated)
 			// Equal requests in quick succession may be different calls of a client that has other endpoints.
 			limitedRetries, err := clientv3.New(clientv3.Config{Endpoints: []string{isolated.Client}, MaxUnaryRetries: 20, Logger: zap.NewNop()})
 			require.NoError(t, err)
@@ -151,7 +139,7 @@ func TestMemberWithHungDiskRedirectsRequestsButRenewsLeases(t *testing.T) {
 	defer resume()
 	put(t, client(t, first), "k", "v")
 	awaitImpairment(t, slow, "behind", "stalled")
-	requireRedirectedWrites(t, clientOfAll(t, members), slow)
+	requireRedirectedWrites(t, ClientOf(t, members...), slow)
 	require.True(t, nextResponse(t, events).IsProgressNotify())
 	require.NotEmpty(t, nextResponse(t, events).Events)
 	_, err = single.KeepAliveOnce(soon(t), lease.ID)
@@ -236,11 +224,7 @@ func cutOffWithUsers(t *testing.T, flags ...string) (healthy, isolated *Server) 
 }
 
 func rootClient(t *testing.T, endpoints ...string) *clientv3.Client {
-	c, err := clientv3.New(clientv3.Config{Endpoints: endpoints,
-		Username: "root", Password: "secret", DialTimeout: Deadline, Logger: zap.NewNop()})
-	require.NoError(t, err)
-	t.Cleanup(func() { c.Close() })
-	return c
+	return ClientAs(t, "root", "secret", endpoints...)
 }
 
 func TestAuthenticatedKeepAliveAvoidsPartitionedMemberByDefault(t *testing.T) {

@@ -9,7 +9,6 @@ import (
 	"io"
 	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -42,22 +41,6 @@ func setAside(t *testing.T, s *Server) []string {
 	files, err := filepath.Glob(filepath.Join(s.DataDir, "member", "*", "*.damaged-*"))
 	require.NoError(t, err)
 	return files
-}
-
-// flipBitsAt changes a bit in each place of a file that has this text, without another change to the file.
-func flipBitsAt(t *testing.T, path, text string) {
-	t.Helper()
-	data, err := os.ReadFile(path)
-	require.NoError(t, err)
-	require.Contains(t, string(data), text)
-	file, err := os.OpenFile(path, os.O_WRONLY, 0)
-	require.NoError(t, err)
-	defer file.Close()
-	for offset := 0; bytes.Contains(data[offset:], []byte(text)); offset++ {
-		offset += bytes.Index(data[offset:], []byte(text))
-		_, err = file.WriteAt([]byte{data[offset] ^ 1}, int64(offset))
-		require.NoError(t, err)
-	}
 }
 
 func httpBody(s *Server, path string) string {
@@ -112,7 +95,7 @@ func TestCorruptStoreIsSelfRepairedAtMostFiveTimes(t *testing.T) {
 	put(t, client(t, victim), "marked", "a-value-to-find")
 	w := startWriters(t, members[1:], "during")
 	for number, damage := range []func(){
-		func() { flipBitsAt(t, storeOf(victim), "a-value-to-find") },
+		func() { FlipBitsAt(t, storeOf(victim), "a-value-to-find") },
 		func() { require.NoError(t, os.Truncate(storeOf(victim), 152)) }, // within its header
 		func() { require.NoError(t, os.WriteFile(storeOf(victim), bytes.Repeat([]byte("x"), 1<<16), 0o600)) },
 		func() { require.NoError(t, os.Rename(storeOf(victim), older)) },
@@ -153,7 +136,7 @@ func TestLeaderSelfRepairsCorruptReadWithoutRestart(t *testing.T) {
 	victim.Restart(t)
 	lead(t, members, victim)
 	w := startWriters(t, members[1:], "during")
-	flipBitsAt(t, storeOf(victim), "a-value-to-find")
+	FlipBitsAt(t, storeOf(victim), "a-value-to-find")
 	key := 0
 	Within(t, time.Minute, "a read of the damage", func() bool {
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
@@ -187,7 +170,7 @@ func TestMemberWithForgottenPromisesInWALRejoinsWithNewID(t *testing.T) {
 			w.await(t)
 			awaitProgressKnown(t, victim, members[1])
 			victim.Stop(t)
-			flipBitsAt(t, lastSegment(t, victim), "a-key-to-find")
+			FlipBitsAt(t, lastSegment(t, victim), "a-key-to-find")
 		}, 2},
 		{func() { require.NoError(t, os.RemoveAll(victim.DataDir)) }, 1},
 		{func() {
@@ -252,7 +235,7 @@ func TestCorruptWALWithoutAutoJoinExitsWithRepairCommands(t *testing.T) {
 	put(t, client(t, victim), "a-key-to-find", "v")
 	put(t, client(t, victim), "later", "v")
 	victim.Stop(t)
-	flipBitsAt(t, lastSegment(t, victim), "a-key-to-find")
+	FlipBitsAt(t, lastSegment(t, victim), "a-key-to-find")
 	log := victim.Refused(t)
 	require.Contains(t, log, fmt.Sprintf("ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member remove %x, "+
 		"ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member add m0 --peer-urls %s",
@@ -380,9 +363,8 @@ func restoredFrom(t *testing.T, keys ...[]string) *Cluster {
 		}
 		require.NoError(t, os.WriteFile(file, Database(t, source), 0o600))
 		source.Kill()
-		output, err := exec.Command(Binary("etchedutl"), "snapshot", "restore", file, "--skip-hash-check", "--name", s.Name(), "--data-dir", s.DataDir,
-			"--initial-cluster", cluster.Initial(), "--initial-advertise-peer-urls", s.PeerURL()).CombinedOutput()
-		require.NoError(t, err, "%s", output)
+		RunTool(t, "etchedutl", "snapshot", "restore", file, "--skip-hash-check", "--name", s.Name(), "--data-dir", s.DataDir,
+			"--initial-cluster", cluster.Initial(), "--initial-advertise-peer-urls", s.PeerURL())
 	}
 	return cluster
 }

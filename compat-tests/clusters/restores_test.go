@@ -5,8 +5,6 @@ package clusters
 import (
 	"context"
 	"os"
-	"os/exec"
-	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
@@ -55,8 +53,7 @@ func TestRollingRestoreWithOldTokenServesSnapshotData(t *testing.T) {
 // copyData copies the directory of a stopped member. The result puts the copy in its place.
 func copyData(t *testing.T, s *Server) (putBack func()) {
 	t.Helper()
-	copied := filepath.Join(t.TempDir(), "copy")
-	require.NoError(t, exec.Command("cp", "-a", "--sparse=always", s.DataDir, copied).Run())
+	copied := CopyOf(t, s.DataDir)
 	return func() {
 		loseData(t, s)
 		require.NoError(t, os.Rename(copied, s.DataDir))
@@ -95,7 +92,7 @@ func requireRecoverableValue(t *testing.T, s *Server, value string, flags ...str
 	require.Empty(t, setAside(t, s))
 	recovered := PrepareCluster(t, []Kind{Etched})
 	next := recovered.Members[0]
-	runTool(t, "etchedutl", append([]string{"recover", s.DataDir, "--apply", "--data-dir", next.DataDir, "--name", next.Name(),
+	RunTool(t, "etchedutl", append([]string{"recover", s.DataDir, "--apply", "--data-dir", next.DataDir, "--name", next.Name(),
 		"--initial-cluster", recovered.Initial(), "--initial-advertise-peer-urls", next.PeerURL()}, flags...)...)
 	recovered.Begin(t)
 	requireAllServe(t, value, next)

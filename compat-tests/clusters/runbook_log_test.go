@@ -67,11 +67,7 @@ func TestLogsCompactionAndDefragLikeEtcd(t *testing.T) {
 		"finished scheduled compaction", "storing new hash", "defragmenting", "finished defragmenting directory")
 }
 
-func probeHealth(t *testing.T, s *Server) {
-	response, err := http.Get(s.URL() + "/health")
-	require.NoError(t, err)
-	require.NoError(t, response.Body.Close())
-}
+func probeHealth(t *testing.T, s *Server) { require.NotZero(t, HTTPStatus(s.URL()+"/health")) }
 
 func TestLogsExceededQuotaLikeEtcd(t *testing.T) {
 	compareLogs(t, func(kind Kind) (*Server, func()) {
@@ -176,9 +172,8 @@ func TestLogsSlowDiskLikeEtcd(t *testing.T) {
 	compareLogs(t, func(kind Kind) (*Server, func()) {
 		s := Start(t, kind)
 		flags := fmt.Sprint("-fqq -e trace=fdatasync -e inject=fdatasync:delay_enter=1100000 -p ", s.Pid())
-		tracer, c := exec.CommandContext(t.Context(), "strace", strings.Fields(flags)...), client(t, s)
-		require.NoError(t, tracer.Start())
-		t.Cleanup(func() { _ = tracer.Wait() })
+		c := client(t, s)
+		Background(t, exec.Command("strace", strings.Fields(flags)...))
 		return s, func() { _, _ = c.Put(t.Context(), "k", "v") }
 	}, "slow fdatasync", "apply request took too long", "request stats")
 }

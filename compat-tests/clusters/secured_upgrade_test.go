@@ -17,7 +17,6 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 
 	. "etched.local/compat-tests/support/harness"
 )
@@ -67,15 +66,11 @@ func startSecuredUpgrade(t *testing.T, kind Kind) *securedUpgrade {
 // connect returns a client with this certificate. It logs in unless the user is empty.
 func (u *securedUpgrade) connect(certificate Pair, user string, members ...*Server) *clientv3.Client {
 	u.t.Helper()
-	config := clientv3.Config{TLS: u.secured.Authority.Trusting(u.t, certificate), Username: user, Password: user,
-		DialTimeout: Deadline, Logger: zap.NewNop()}
+	config := clientv3.Config{TLS: u.secured.Authority.Trusting(u.t, certificate), Username: user, Password: user}
 	for _, s := range members {
 		config.Endpoints = append(config.Endpoints, s.URL())
 	}
-	c, err := clientv3.New(config)
-	require.NoError(u.t, err)
-	u.t.Cleanup(func() { c.Close() })
-	return c
+	return NewClient(u.t, config)
 }
 
 func (u *securedUpgrade) connectToEach(certificate Pair, user string) map[*Server]*clientv3.Client {
@@ -144,7 +139,7 @@ func (u *securedUpgrade) roll(kind Kind, beforeStart func(*Server)) {
 	t := u.t
 	t.Helper()
 	save := []string{"--endpoints", u.Members[0].URL(), "--dial-timeout=30s", "snapshot", "save", filepath.Join(t.TempDir(), "snapshot.db")}
-	runTool(t, "etcdctl", slices.Concat(u.rootTLS.Flags(), save)...)
+	RunTool(t, "etcdctl", slices.Concat(u.rootTLS.Flags(), save)...)
 	for i, s := range u.Members {
 		next := u.Members[(i+1)%len(u.Members)]
 		u.requireSettled()

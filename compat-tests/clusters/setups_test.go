@@ -6,7 +6,6 @@ import (
 	"context"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -72,8 +71,8 @@ func (u setup) start(t *testing.T, size int, flags ...string) *Cluster {
 	first := cluster.Members[0]
 	setKey(t, first, "first")
 	if u.secure {
-		runTool(t, "etcdctl", "--endpoints", first.Client, "user", "add", "root:root")
-		runTool(t, "etcdctl", "--endpoints", first.Client, "--command-timeout=30s", "auth", "enable")
+		RunTool(t, "etcdctl", "--endpoints", first.Client, "user", "add", "root:root")
+		RunTool(t, "etcdctl", "--endpoints", first.Client, "--command-timeout=30s", "auth", "enable")
 	}
 	requireAllServe(t, "first", cluster.Members...)
 	if size > 1 {
@@ -101,16 +100,10 @@ func peerCertificate(t *testing.T, authority *Authority) (flags []string) {
 		"--peer-trusted-ca-file=" + authority.File, "--peer-client-cert-auth"}
 }
 
-func runTool(t *testing.T, tool string, args ...string) {
-	t.Helper()
-	output, err := exec.CommandContext(t.Context(), Binary(tool), args...).CombinedOutput()
-	require.NoError(t, err, "%s", output)
-}
-
 func saveSnapshot(t *testing.T, s *Server) string {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "snapshot.db")
-	runTool(t, "etcdctl", "--endpoints", s.Client, "--user=root:root", "--dial-timeout=30s", "snapshot", "save", file)
+	RunTool(t, "etcdctl", "--endpoints", s.Client, "--user=root:root", "--dial-timeout=30s", "snapshot", "save", file)
 	return file
 }
 
@@ -122,7 +115,7 @@ func (u setup) restore(t *testing.T, cluster *Cluster, s *Server, file string, f
 	if u.byEtcdutl {
 		tool = "etcdutl"
 	}
-	runTool(t, tool, append([]string{"snapshot", "restore", file, "--name", s.Name(), "--data-dir", s.DataDir,
+	RunTool(t, tool, append([]string{"snapshot", "restore", file, "--name", s.Name(), "--data-dir", s.DataDir,
 		"--initial-cluster", cluster.Initial(), "--initial-advertise-peer-urls", s.PeerURL()}, flags...)...)
 	s.Launch(t, "--initial-cluster="+cluster.Initial())
 }

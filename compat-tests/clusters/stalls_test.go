@@ -132,10 +132,7 @@ func TestNoSpaceAlarmIsVisibleOnceWriteIsRejected(t *testing.T) {
 				_, err := c.Put(ctx, "key", value)
 				cancel()
 				require.ErrorIs(t, err, rpctypes.ErrNoSpace)
-				health, err := http.Get(follower.URL() + "/health?serializable=true")
-				require.NoError(t, err)
-				require.NoError(t, health.Body.Close())
-				require.Equal(t, http.StatusServiceUnavailable, health.StatusCode)
+				require.Equal(t, http.StatusServiceUnavailable, HTTPStatus(follower.URL()+"/health?serializable=true"))
 				_, err = c.AlarmDisarm(soon(t), &clientv3.AlarmMember{})
 				require.NoError(t, err)
 			}

@@ -24,7 +24,7 @@ import (
 )
 
 func TestStatusAdviceIgnoresEndpointsInShellEnvironment(t *testing.T) {
-	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
+	EachKind(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
 		full, other := Start(t, kind, "--quota-backend-bytes=1000000"), Start(t, kind)
 		fullClient, otherClient, value := client(t, full), client(t, other), make([]byte, 100_000)
 		// The other server gets more revisions, so that it would accept the compaction.
@@ -150,7 +150,7 @@ func TestLogAndStatusReportLoopbackOnlyPeerPort(t *testing.T) {
 	require.NotContains(t, hidden.Log(), warning)
 	// This address is not one of loopback, but a connection to it stays on this machine.
 	elsewhere := strings.Replace(FreePort(t), "127.0.0.1", "http://0.0.0.0", 1)
-	runTool(t, "etcdctl", "member", "update", fmt.Sprintf("%x", id(t, hidden)), "--peer-urls="+elsewhere,
+	RunTool(t, "etcdctl", "member", "update", fmt.Sprintf("%x", id(t, hidden)), "--peer-urls="+elsewhere,
 		"--command-timeout=1m", "--endpoints="+hidden.Client)
 	hidden.Stop(t)
 	hidden.Launch(t)

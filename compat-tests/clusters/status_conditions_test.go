@@ -72,8 +72,7 @@ func TestStatusReportsEtcd35MemberInNewerCluster(t *testing.T) {
 	})
 	old.Stop(t)
 	converted := old.DataDir + ".etcd"
-	output, err := exec.Command(Binary("etchedutl"), "migrate", "--to=etcd-3.5", "--data-dir", old.DataDir, "--out-dir", converted).CombinedOutput()
-	require.NoError(t, err, "%s", output)
+	RunTool(t, "etchedutl", "migrate", "--to=etcd-3.5", "--data-dir", old.DataDir, "--out-dir", converted)
 	old.Kind, old.DataDir = "etcd-3.5", converted
 	old.Restart(t)
 	status.requireBlocking("version-too-old m2")
@@ -81,7 +80,7 @@ func TestStatusReportsEtcd35MemberInNewerCluster(t *testing.T) {
 
 //test:long
 func TestStatusPassesDuringRollingRestartOfFiveLeaders(t *testing.T) {
-	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
+	EachKind(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
 		members := StartCluster(t, slices.Repeat([]Kind{kind}, 5)).Members
 		for _, s := range members {
 			lead(t, members, s)
@@ -93,7 +92,7 @@ func TestStatusPassesDuringRollingRestartOfFiveLeaders(t *testing.T) {
 }
 
 func TestStatusReportsFourthRestartOfOneMember(t *testing.T) {
-	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
+	EachKind(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
 		members := StartCluster(t, []Kind{Etched, Etched, kind}).Members
 		status := statusVia(t, members[0])
 		for range 4 {
@@ -204,7 +203,7 @@ func TestStatusReportsForceNewClusterOnlyWithOtherMembers(t *testing.T) {
 }
 
 func TestStatusDistinguishesMistakenForceNewClusterFromRecovery(t *testing.T) {
-	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
+	EachKind(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
 		members := StartCluster(t, []Kind{Etched, kind, kind}).Members
 		status := statusVia(t, members[0])
 		members[0].Stop(t)
@@ -222,13 +221,13 @@ func TestStatusDistinguishesMistakenForceNewClusterFromRecovery(t *testing.T) {
 }
 
 func TestStatusReportsOldMembersThatReturnAfterRecovery(t *testing.T) {
-	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
+	EachKind(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
 		members := StartCluster(t, []Kind{Etched, kind, kind}).Members
 		first, old, status := members[0], members[1:], statusVia(t, members[0])
 		setKey(t, first, "old")
 		killAll(members...)
 		recovered := filepath.Join(t.TempDir(), "data")
-		runTool(t, "etchedutl", "recover", first.DataDir, "--apply", "--data-dir", recovered, "--name=m0",
+		RunTool(t, "etchedutl", "recover", first.DataDir, "--apply", "--data-dir", recovered, "--name=m0",
 			"--initial-cluster=m0="+first.PeerURL(), "--initial-advertise-peer-urls="+first.PeerURL(), "--initial-cluster-token=new")
 		first.DataDir = recovered
 		first.Restart(t)
@@ -273,10 +272,10 @@ func TestSnapshotSaveRescuesDataAfterFilesAreDeleted(t *testing.T) {
 	}
 	require.Contains(t, statusVia(t, s).requireBlocking("file-gone").Advice, "snapshot save")
 	snapshot := filepath.Join(t.TempDir(), "snapshot.db")
-	runTool(t, "etcdctl", "snapshot", "save", snapshot, "--endpoints="+s.Client)
+	RunTool(t, "etcdctl", "snapshot", "save", snapshot, "--endpoints="+s.Client)
 	s.Kill()
 	require.NoError(t, os.RemoveAll(s.DataDir))
-	runTool(t, "etchedutl", "snapshot", "restore", snapshot, "--data-dir="+s.DataDir)
+	RunTool(t, "etchedutl", "snapshot", "restore", snapshot, "--data-dir="+s.DataDir)
 	s.Restart(t)
 	response, err := client(t, s).Get(t.Context(), "k")
 	require.NoError(t, err)
@@ -316,8 +315,8 @@ func TestStatusReportsRejectedTokenAndUnusableJWTKeys(t *testing.T) {
 	members := StartCluster(t, threeEtched, "--bcrypt-cost=4", write(rightKey, key)).Members
 	members[2].Stop(t)
 	members[2].RestartWith(t, write(wrongKey, rand.Text()))
-	runTool(t, "etcdctl", "user", "add", "root:root", "--command-timeout=1m", "--endpoints="+members[0].Client)
-	runTool(t, "etcdctl", "auth", "enable", "--command-timeout=1m", "--endpoints="+members[0].Client)
+	RunTool(t, "etcdctl", "user", "add", "root:root", "--command-timeout=1m", "--endpoints="+members[0].Client)
+	RunTool(t, "etcdctl", "auth", "enable", "--command-timeout=1m", "--endpoints="+members[0].Client)
 	status := statusVia(t, members[0], "--user=root:root")
 	require.Contains(t, status.requireBlocking("token-refused m2").Evidence, "invalid auth token")
 	write(wrongKey, key)

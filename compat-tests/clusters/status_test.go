@@ -104,19 +104,8 @@ func (f statusFinding) runCommand(t *testing.T, server *Server) {
 	})
 }
 
-func forStatusKinds(t *testing.T, kinds []Kind, body func(*testing.T, Kind)) {
-	t.Parallel()
-	NeedsEtched(t)
-	for _, kind := range kinds {
-		t.Run(string(kind), func(t *testing.T) {
-			t.Parallel()
-			body(t, kind)
-		})
-	}
-}
-
 func TestStatusFindsDeadAndFrozenMembersViaOneEndpoint(t *testing.T) {
-	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
+	EachKind(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
 		members := StartCluster(t, []Kind{kind, kind, kind}).Members
 		status := statusVia(t, members[0])
 		require.Equal(t, 1, *status.healthy().CanLose)
@@ -151,7 +140,7 @@ func TestStatusReportsPartitionedMemberAndHungDisk(t *testing.T) {
 
 //test:long
 func TestStatusIsReadOnlyAndItsAdviceFixesFullStore(t *testing.T) {
-	forStatusKinds(t, []Kind{Etched, Etcd, "etcd-3.5", "etcd-3.6"}, func(t *testing.T, kind Kind) {
+	EachKind(t, []Kind{Etched, Etcd, "etcd-3.5", "etcd-3.6"}, func(t *testing.T, kind Kind) {
 		s := Start(t, kind, "--quota-backend-bytes=4000000")
 		status, c, value := statusVia(t, s), client(t, s), make([]byte, 100_000)
 		status.healthy()
@@ -191,7 +180,7 @@ func TestStatusFailsOnBadPasswordAndDetectsLostQuorumWithoutLogin(t *testing.T) 
 	members := StartCluster(t, threeEtched, "--bcrypt-cost=4").Members
 	removedID := id(t, members[1])
 	for _, line := range []string{"user add root:root", "user add plain:secret", "auth enable"} {
-		runTool(t, "etcdctl", append(strings.Fields(line), "--command-timeout=1m", "--endpoints="+members[0].Client)...)
+		RunTool(t, "etcdctl", append(strings.Fields(line), "--command-timeout=1m", "--endpoints="+members[0].Client)...)
 	}
 	status := statusVia(t, members[0], "--user=plain:secret")
 	status.healthy()
@@ -269,7 +258,7 @@ func TestAdviceForStaleDataDirsDependsOnQuorum(t *testing.T) {
 
 	killAll(members...)
 	recovered := filepath.Join(t.TempDir(), "data")
-	runTool(t, "etchedutl", "recover", first.DataDir, members[1].DataDir, members[2].DataDir, "--apply", "--data-dir", recovered,
+	RunTool(t, "etchedutl", "recover", first.DataDir, members[1].DataDir, members[2].DataDir, "--apply", "--data-dir", recovered,
 		"--name=m0", "--initial-cluster=m0="+first.PeerURL(), "--initial-advertise-peer-urls="+first.PeerURL(), "--initial-cluster-token=new")
 	first.DataDir = recovered
 	first.Launch(t)

@@ -97,14 +97,14 @@ func TestMembersRecoverFromTransientReadFault(t *testing.T) {
 	requireAllServe(t, "b-value-to-find", members...)
 	for _, s := range members {
 		s.Stop(t)
-		flipBitsAt(t, storeOf(s), "b-value-to-find")
+		FlipBitsAt(t, storeOf(s), "b-value-to-find")
 	}
 	launchAll(t, members...)
 	for _, s := range members {
 		awaitLine(t, s, standbyLine)
 	}
 	for _, s := range members {
-		flipBitsAt(t, storeOf(s), "c-value-to-find")
+		FlipBitsAt(t, storeOf(s), "c-value-to-find")
 	}
 	requireAllServe(t, "b-value-to-find", members...)
 }

@@ -22,7 +22,7 @@ func withStrayLease(t *testing.T) ([]*Server, clientv3.LeaseID) {
 	cluster := PrepareCluster(t, []Kind{Etched, Etched, Etcd}, StableLeader)
 	members := cluster.Members
 	for i, file := range []string{saveSnapshot(t, source), plain, plain} {
-		runTool(t, "etcdutl", "snapshot", "restore", file, "--name", members[i].Name(), "--data-dir", members[i].DataDir,
+		RunTool(t, "etcdutl", "snapshot", "restore", file, "--name", members[i].Name(), "--data-dir", members[i].DataDir,
 			"--initial-cluster", cluster.Initial(), "--initial-advertise-peer-urls", members[i].PeerURL())
 	}
 	cluster.Begin(t)

@@ -52,15 +52,15 @@ func TestIncomingHandshakesRunOnTheirOwnThreads(t *testing.T) {
 	c := startMutualCluster(t, Etched)
 	s := c.Members[0]
 	callers := refusedCallers(t)
-	servingTime := func() time.Duration { return threadTime(t, s, "peers") + threadTime(t, s, "network") }
+	servingTime := func() time.Duration { return threadTime(s, "peers") + threadTime(s, "network") }
 	for _, address := range []string{s.Client, c.metrics[s], s.Peer} {
 		servingBefore := servingTime()
-		workersBefore := threadTime(t, s, "handshakes")
+		workersBefore := threadTime(s, "handshakes")
 		Eventually(t, "the workers have used half a second", func() bool {
 			for _, caller := range callers {
 				caller.callOnce(t.Context(), address, func() {})
 			}
-			return threadTime(t, s, "handshakes")-workersBefore >= 500*time.Millisecond
+			return threadTime(s, "handshakes")-workersBefore >= 500*time.Millisecond
 		})
 		require.Less(t, servingTime()-servingBefore, 250*time.Millisecond)
 	}
@@ -156,12 +156,12 @@ func TestCostOfRefusedHandshakes(t *testing.T) {
 	for _, kind := range comparedKinds() {
 		s := startMutualCluster(t, kind).Members[0]
 		for _, caller := range refusedCallers(t) {
-			before := threadTime(t, s, "")
+			before := threadTime(s, "")
 			var calls time.Duration
 			for start := time.Now(); time.Since(start) < 2*time.Second; calls++ {
 				caller.callOnce(t.Context(), s.Peer, func() {})
 			}
-			t.Logf("%s, %s: %v of CPU", caller.name, kind, (threadTime(t, s, "")-before)/calls)
+			t.Logf("%s, %s: %v of CPU", caller.name, kind, (threadTime(s, "")-before)/calls)
 		}
 		s.Kill()
 	}
@@ -179,7 +179,7 @@ func TestCostOfSimultaneousReconnects(t *testing.T) {
 			config := c.secured.Authority.Trusting(t, c.secured.Own)
 			// etched rereads files on each handshake while they are too new for their timestamps to be reliable.
 			<-time.After(3 * time.Second)
-			before := threadTime(t, s, "")
+			before := threadTime(s, "")
 			start := time.Now()
 			var wg sync.WaitGroup
 			for range clients {
@@ -195,7 +195,7 @@ func TestCostOfSimultaneousReconnects(t *testing.T) {
 			}
 			wg.Wait()
 			elapsed[kind] = append(elapsed[kind], time.Since(start).Round(time.Millisecond))
-			cpu[kind] = append(cpu[kind], (threadTime(t, s, "")-before)/clients)
+			cpu[kind] = append(cpu[kind], (threadTime(s, "")-before)/clients)
 		})
 	}
 	for _, kind := range comparedKinds() {

@@ -13,9 +13,6 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"os"
-	"path/filepath"
-	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -24,6 +21,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	. "etched.local/compat-tests/support/harness"
+	"etched.local/compat-tests/support/process"
 )
 
 // floodLimit ends a flood that its test fails to stop.
@@ -150,20 +148,10 @@ func startMutualCluster(t *testing.T, kinds ...Kind) mutualCluster {
 }
 
 // threadTime is the CPU time of the running threads whose names begin with the prefix.
-func threadTime(t *testing.T, s *Server, prefix string) (sum time.Duration) {
-	threads, err := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/stat", s.Pid()))
-	require.NoError(t, err)
-	for _, path := range threads {
-		// A thread may have ended.
-		stat, _ := os.ReadFile(path)
-		name, fields, found := strings.Cut(string(stat), ") ")
-		if !found || !strings.Contains(name, "("+prefix) {
-			continue
-		}
-		for _, field := range strings.Fields(fields)[11:13] {
-			ticks, err := strconv.Atoi(field)
-			require.NoError(t, err)
-			sum += time.Duration(ticks) * 10 * time.Millisecond
+func threadTime(s *Server, prefix string) (sum time.Duration) {
+	for _, thread := range process.Threads(s.Pid()) {
+		if strings.HasPrefix(thread.Name, prefix) {
+			sum += time.Duration(thread.CPUSeconds * float64(time.Second))
 		}
 	}
 	return sum

@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	. "etched.local/compat-tests/support/harness"
+	"etched.local/compat-tests/support/process"
 )
 
 // tutorialStep is a command of the tutorial, with the output that the page shows for it.
@@ -78,22 +79,19 @@ func startTutorialShell(t *testing.T) func(command string) string {
 		"ETCHED_BIN=" + filepath.Join(programs, "etched"),
 	}
 	shell.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	input, err := shell.StdinPipe()
+	run, err := process.StartDialogue(shell)
 	require.NoError(t, err)
-	output, err := shell.StdoutPipe()
-	require.NoError(t, err)
-	require.NoError(t, shell.Start())
-	killGroup := func() { _ = syscall.Kill(-shell.Process.Pid, syscall.SIGKILL) }
+	killGroup := func() { _ = syscall.Kill(-run.Pid(), syscall.SIGKILL) }
 	timeout := time.AfterFunc(3*time.Minute, killGroup)
 	t.Cleanup(func() {
 		timeout.Stop()
 		killGroup()
-		_ = shell.Wait()
+		<-run.Exited()
 	})
-	lines := bufio.NewScanner(output)
+	lines := bufio.NewScanner(run.Output)
 	return func(command string) string {
 		const end = "end of the command"
-		_, err := fmt.Fprintf(input, "{ %s\n} </dev/null 2>&1; echo %s\n", command, end)
+		_, err := fmt.Fprintf(run.Input, "{ %s\n} </dev/null 2>&1; echo %s\n", command, end)
 		require.NoError(t, err)
 		var text strings.Builder
 		for lines.Scan() && lines.Text() != end {

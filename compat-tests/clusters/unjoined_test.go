@@ -90,7 +90,7 @@ func TestMultiEndpointClientsAvoidUnjoinedMember(t *testing.T) {
 			lost.Launch(t)
 			awaitLine(t, lost, hiddenLine)
 
-			allEndpoints := clientOfAll(t, members)
+			allEndpoints := ClientOf(t, members...)
 			balanced := balancedClient(t, members)
 			held := heldConnection(t, lost)
 			for range 6 {
@@ -200,7 +200,7 @@ func TestUnjoinedMemberServesOnlyWhileOthersAreDown(t *testing.T) {
 	_, err = snapshot.Recv()
 	require.NoError(t, err)
 
-	allEndpoints := clientOfAll(t, members)
+	allEndpoints := ClientOf(t, members...)
 	balanced := balancedClient(t, members)
 	written := make(chan error, 2)
 	go func() {
@@ -264,5 +264,5 @@ func TestUnjoinedMemberServesIfFeatureGateIsOff(t *testing.T) {
 	put(t, client(t, members[0]), "k", "new")
 	lost.Launch(t, "--feature-gates=HideUnjoinedMember=false,RedirectClients=true")
 	readLocally(t, lost.Dial(t), "old")
-	requireRedirectedWrites(t, clientOfAll(t, members), lost)
+	requireRedirectedWrites(t, ClientOf(t, members...), lost)
 }

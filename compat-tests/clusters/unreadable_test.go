@@ -4,7 +4,6 @@ package clusters
 
 import (
 	"fmt"
-	"os/exec"
 	"path/filepath"
 	"syscall"
 	"testing"
@@ -18,8 +17,7 @@ func TestUnreadableFileAtStartupIsRepaired(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	library := filepath.Join(t.TempDir(), "unreadable.so")
-	output, err := exec.Command("cc", "-shared", "-fPIC", "-o", library, "testdata/unreadable.c").CombinedOutput()
-	require.NoError(t, err, "%s", output)
+	RunProgram(t, "cc", "-shared", "-fPIC", "-o", library, "testdata/unreadable.c")
 	victim := setup{joins: true}.start(t, 3).Members[0]
 	for _, tc := range []struct {
 		file, kind    string

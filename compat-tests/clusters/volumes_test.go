@@ -33,17 +33,10 @@ const volumeBytes = 64 << 20
 // newVolume mounts a volume in the namespace of a process that lives as long as the test, and returns its path.
 func newVolume(t *testing.T, bytes int) string {
 	dir := t.TempDir()
-	script := fmt.Sprintf(`mount -t tmpfs -o size=%d none "$0"; echo; exec cat`, bytes)
-	holder := exec.Command("unshare", "--map-root-user", "--mount", "sh", "-ec", script, dir)
-	stdin, err := holder.StdinPipe()
-	require.NoError(t, err)
-	stdout, err := holder.StdoutPipe()
-	require.NoError(t, err)
-	require.NoError(t, holder.Start())
-	t.Cleanup(func() { require.NoError(t, errors.Join(stdin.Close(), holder.Wait())) })
-	_, err = stdout.Read(make([]byte, 1))
-	require.NoError(t, err)
-	return fmt.Sprintf("/proc/%d/root%s", holder.Process.Pid, dir)
+	script := fmt.Sprintf(`mount -t tmpfs -o size=%d none "$0"; echo mounted; exec sleep infinity`, bytes)
+	holder := Background(t, exec.Command("unshare", "--map-root-user", "--mount", "sh", "-ec", script, dir))
+	require.NoError(t, holder.Await("mounted", time.Minute))
+	return fmt.Sprintf("/proc/%d/root%s", holder.Pid(), dir)
 }
 
 // tenant writes to the first member of a cluster, and remembers what was acknowledged.

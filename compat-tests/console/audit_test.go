@@ -6,7 +6,6 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"io"
 	"net/http"
 	"os"
 	"os/exec"
@@ -232,9 +231,7 @@ func TestAuditLogRotatesAndDropsLinesOnFullDisk(t *testing.T) {
 	}
 	for server, metric := range map[*Server]string{rotated: "lines", full: "dropped_lines"} {
 		Eventually(t, metric, func() bool {
-			answer := must(http.Get(server.URL() + "/metrics"))
-			defer answer.Body.Close()
-			return strings.Contains(string(must(io.ReadAll(answer.Body))), fmt.Sprintf("\netched_audit_%s_total %d\n", metric, puts))
+			return strings.Contains(server.Metrics(t), fmt.Sprintf("\netched_audit_%s_total %d\n", metric, puts))
 		})
 	}
 	lines, _ := auditLines(t, filepath.Join(folder, "*"))

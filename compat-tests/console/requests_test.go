@@ -3,15 +3,15 @@ package console
 // Tests of the console's HTTP API. They need no browser.
 
 import (
-	"bufio"
 	"bytes"
 	"encoding/json"
 	"io"
 	"net/http"
 	"os/exec"
+	"regexp"
 	"strings"
-	"syscall"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -39,16 +39,9 @@ func startConsoleAt(t *testing.T, server *Server) *openConsole {
 	t.Helper()
 	conn := server.Dial(t)
 	lease := must(pb.NewLeaseClient(conn).LeaseGrant(t.Context(), &pb.LeaseGrantRequest{ID: 7, TTL: 600})).ID
-	command := exec.CommandContext(t.Context(), Binary("etchedutl"), "console", "--write", "--endpoints", server.URL())
-	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	lines := bufio.NewScanner(must(command.StdoutPipe()))
-	command.Stderr = command.Stdout
-	require.NoError(t, command.Start())
-	t.Cleanup(func() { _ = command.Wait() })
-	for !strings.Contains(lines.Text(), "/#") {
-		require.True(t, lines.Scan(), "the console did not print its URL")
-	}
-	url, secret, _ := strings.Cut(strings.TrimSpace(lines.Text()), "/#")
+	console := Background(t, exec.Command(Binary("etchedutl"), "console", "--write", "--endpoints", server.URL()))
+	require.NoError(t, console.Await("/#", time.Minute))
+	url, secret, _ := strings.Cut(regexp.MustCompile(`\S+/#\S+`).FindString(console.Log().String()), "/#")
 	c := &openConsole{T: t, kv: pb.NewKVClient(conn), lease: lease, url: url}
 	var session struct{ Token string }
 	require.NoError(t, json.Unmarshal([]byte(c.ask("session", fields{"secret": secret})), &session))

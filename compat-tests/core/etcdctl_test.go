@@ -3,8 +3,6 @@ package core
 import (
 	"context"
 	"fmt"
-	"io"
-	"net/http"
 	"regexp"
 	"strconv"
 	"strings"
@@ -137,16 +135,8 @@ func TestTxnByScript(t *testing.T) {
 // watching waits until this many watchers are registered at the server, as its metrics tell.
 func watching(c *Case, n int) {
 	c.Helper()
-	pattern := regexp.MustCompile(`(?m)^etcd_debugging_mvcc_watcher_total (\d+)$`)
 	c.Eventually(fmt.Sprintf("%d watchers", n), func() bool {
-		answer, err := http.Get(c.Server.URL() + "/metrics")
-		if err != nil {
-			return false
-		}
-		defer answer.Body.Close()
-		body, err := io.ReadAll(answer.Body)
-		match := pattern.FindSubmatch(body)
-		return err == nil && match != nil && string(match[1]) == strconv.Itoa(n)
+		return harness.Metric(c, c.Server, "etcd_debugging_mvcc_watcher_total") == float64(n)
 	})
 }
 
@@ -296,14 +286,14 @@ func TestLockWithTwoContenders(t *testing.T) {
 		held := Collect(first, "first holds", 1)
 		c.Note("first holds", sessionKey.ReplaceAllString(held[0], "/<lease>"))
 		second := c.Begin("lock", "mutex")
-		waiters(c, "mutex/", 2)
+		c.AwaitKeys("mutex/", 2)
 		second.Quiet("the second waits")
 		first.Interrupt()
 		held = Collect(second, "second holds", 1)
 		c.Note("second holds", sessionKey.ReplaceAllString(held[0], "/<lease>"))
-		waiters(c, "mutex/", 1)
+		c.AwaitKeys("mutex/", 1)
 		second.Interrupt()
-		waiters(c, "mutex/", 0)
+		c.AwaitKeys("mutex/", 0)
 		out := c.Must("lock", "mutex", "--", "sh", "-c", "echo held as $ETCD_LOCK_KEY at $ETCD_LOCK_REV")
 		c.Note("with a command", sessionKey.ReplaceAllString(out, "/<lease>"))
 		_, _, code := c.Execute("", "lock", "mutex", "--", "sh", "-c", "exit 3")
@@ -317,17 +307,6 @@ func TestLockWithTwoContenders(t *testing.T) {
 	})
 }
 
-// waiters waits until the prefix has this many keys.
-func waiters(c *Case, prefix string, n int64) {
-	c.Helper()
-	end := []byte(prefix)
-	end[len(end)-1]++
-	c.Eventually(fmt.Sprintf("%d keys at %s", n, prefix), func() bool {
-		answer, err := c.KV.Range(c.Context(), &pb.RangeRequest{Key: []byte(prefix), RangeEnd: end, CountOnly: true})
-		return err == nil && answer.Count == n
-	})
-}
-
 func TestElect(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		show := func(step string, lines []string) {
@@ -336,7 +315,7 @@ func TestElect(t *testing.T) {
 		first := c.Begin("elect", "post", "one")
 		show("first leads", Collect(first, "first", 2))
 		second := c.Begin("elect", "post", "two")
-		waiters(c, "post/", 2)
+		c.AwaitKeys("post/", 2)
 		second.Quiet("the second waits")
 		listener := c.Begin("elect", "-l", "post")
 		show("listener", Collect(listener, "listener", 2))

@@ -12,22 +12,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 
 	. "etched.local/compat-tests/support/harness"
 )
-
-func connect(t *testing.T, servers ...*Server) *clientv3.Client {
-	t.Helper()
-	config := clientv3.Config{Logger: zap.NewNop()}
-	for _, server := range servers {
-		config.Endpoints = append(config.Endpoints, server.Client)
-	}
-	client, err := clientv3.New(config)
-	require.NoError(t, err)
-	t.Cleanup(func() { client.Close() })
-	return client
-}
 
 // writers put a new key with each request, and record the revision of each acknowledged write.
 type writers struct {
@@ -86,7 +73,7 @@ func TestKilledServerKeepsEveryAcknowledgedWrite(t *testing.T) {
 	server := Start(t, Etched)
 	for round := range 3 {
 		t.Log("round", round)
-		client := connect(t, server)
+		client := ClientOf(t, server)
 		_, err := client.Delete(t.Context(), "key/", clientv3.WithPrefix())
 		require.NoError(t, err)
 		w := startWriters(t, client)
@@ -94,14 +81,14 @@ func TestKilledServerKeepsEveryAcknowledgedWrite(t *testing.T) {
 		server.Kill()
 		w.stop()
 		server.Restart(t)
-		w.requireStored(t, connect(t, server))
+		w.requireStored(t, ClientOf(t, server))
 	}
 }
 
 func TestLeaderKillLosesNoWritesOrEvents(t *testing.T) {
 	t.Parallel()
 	members := StartCluster(t, []Kind{Etched, Etched, Etched}).Members
-	client := connect(t, members...)
+	client := ClientOf(t, members...)
 	events := client.Watch(t.Context(), "key/", clientv3.WithPrefix(), clientv3.WithRev(1))
 	w := startWriters(t, client)
 	w.await(t, 100)
@@ -121,7 +108,7 @@ func TestLeaderKillLosesNoWritesOrEvents(t *testing.T) {
 	members[leader].Restart(t)
 	var last int64
 	for _, member := range members {
-		last = w.requireStored(t, connect(t, member)).Header.Revision
+		last = w.requireStored(t, ClientOf(t, member)).Header.Revision
 	}
 	// Each revision after the first has one event. Closing the client ends a watch that hangs.
 	ctx, cancel := context.WithTimeout(t.Context(), Deadline)

@@ -3,9 +3,7 @@ package ctl
 import (
 	"errors"
 	"io"
-	"net"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"sync"
@@ -17,6 +15,8 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
+
+	"etched.local/compat-tests/support/harness"
 )
 
 // laggingBalancer is one address for a cluster. It chooses a member for each request, and can play one that lags.
@@ -32,12 +32,8 @@ type laggingBalancer struct {
 
 func laggingBalancerTo(t *testing.T, target *Case) *laggingBalancer {
 	t.Helper()
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	b := &laggingBalancer{url: "http://" + listener.Addr().String(), server: target.Conn}
-	server := grpc.NewServer(grpc.UnknownServiceHandler(b.pass))
-	go func() { _ = server.Serve(listener) }()
-	t.Cleanup(server.Stop)
+	b := &laggingBalancer{server: target.Conn}
+	b.url = "http://" + harness.ServeGRPC(t, grpc.NewServer(grpc.UnknownServiceHandler(b.pass)))
 	return b
 }
 
@@ -150,12 +146,8 @@ int clock_gettime(clockid_t id, struct timespec *t) {
 func (b backups) withClock(t *testing.T) (writer backups, set func(direction string) (restore func())) {
 	t.Helper()
 	folder := t.TempDir()
-	library := filepath.Join(folder, "clock.so")
-	compile := exec.Command("cc", "-shared", "-fPIC", `-DFOLDER="`+folder+`"`, "-o", library, "-x", "c", "-")
-	compile.Stdin = strings.NewReader(steppedClock)
-	output, err := compile.CombinedOutput()
-	require.NoError(t, err, string(output))
-	return backups{place: b.place, env: []string{"LD_PRELOAD=" + library}}, func(direction string) func() {
+	preload := harness.Preload(t, steppedClock, `-DFOLDER="`+folder+`"`)
+	return backups{place: b.place, env: []string{preload}}, func(direction string) func() {
 		require.NoError(t, os.WriteFile(filepath.Join(folder, direction), nil, 0o600))
 		return func() { require.NoError(t, os.Remove(filepath.Join(folder, direction))) }
 	}

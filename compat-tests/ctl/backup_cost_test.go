@@ -66,15 +66,14 @@ func TestABackupOfAMillionKeysNeedsLittleMemoryAndIsRestoredBesideASnapshot(t *t
 	harness.Within(t, 5*time.Minute, "a base", func() bool { return strings.Contains(running.stderr.String(), "stored a base") })
 	saveSnapshot := func() (file, revision string) {
 		file = filepath.Join(t.TempDir(), "snapshot")
-		output, err := exec.Command(harness.Binary("etcdctl"), "--endpoints", from.Server.URL(), "snapshot", "save", file).CombinedOutput()
-		require.NoError(t, err, string(output))
+		harness.RunTool(t, "etcdctl", "--endpoints", from.Server.URL(), "snapshot", "save", file)
 		return file, fmt.Sprint(b.reaches(t, from))
 	}
 	baseSnapshot, baseRevision := saveSnapshot()
 	putAMillionKeys(from)
 	snapshot, revision := saveSnapshot()
 	memory := func(after string) {
-		peak := procField(t, running.command.Process.Pid, "status", "VmHWM:") * 1024 / 1e6
+		peak := int(harness.MemoryBytes(t, running.command.Process.Pid, "VmHWM") / 1e6)
 		t.Logf("after %s, backup run has needed %d MB of memory", after, peak)
 		assert.Less(t, peak, 100)
 	}
@@ -106,8 +105,7 @@ func measureRestore(t *testing.T, program string, args ...string) {
 	defer os.RemoveAll(data)
 	syscall.Sync()
 	command, began := exec.Command(harness.Binary(program), append(args, "--data-dir", data)...), time.Now()
-	said, err := command.CombinedOutput()
-	require.NoError(t, err, string(said))
+	harness.MustRun(t, command)
 	used := command.ProcessState
 	t.Logf("%s %s: %.1f s, %.1f s of processor time, %d MB of memory", program, strings.Join(args[:len(args)-1], " "),
 		time.Since(began).Seconds(), (used.UserTime() + used.SystemTime()).Seconds(), used.SysUsage().(*syscall.Rusage).Maxrss*1024/1e6)
@@ -212,16 +210,4 @@ func processorTime(t *testing.T, process int) time.Duration {
 		ticks += time.Duration(value)
 	}
 	return ticks * time.Second / 100
-}
-
-// procField is a number in a file of /proc.
-func procField(t *testing.T, process int, file, name string) int {
-	t.Helper()
-	text, err := os.ReadFile(filepath.Join("/proc", strconv.Itoa(process), file))
-	require.NoError(t, err)
-	_, after, found := strings.Cut(string(text), name)
-	require.True(t, found, name)
-	value, err := strconv.Atoi(strings.Fields(after)[0])
-	require.NoError(t, err)
-	return value
 }

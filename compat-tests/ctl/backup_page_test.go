@@ -6,7 +6,6 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -54,13 +53,11 @@ func TestDocumentedBackupCommandsWork(t *testing.T) {
 					"age1...", key).Replace(pointInTime.ReplaceAllString(documented, "--at "+timestamp))
 				require.NotRegexp(t, ` /var/(lib|backups)| (s3|gs|az)://`, line)
 				command := exec.Command("sh", "-c", line)
-				command.Dir, command.SysProcAttr = folder, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+				command.Dir = folder
 				command.Env = []string{"PATH=" + os.Getenv("PATH"), "TOOL=" + harness.Binary("etchedutl"),
 					"ETCDCTL_ENDPOINTS=" + src.Server.URL()}
 				if !strings.Contains(documented, "backup run") {
-					output, err := command.CombinedOutput()
-					require.NoError(t, err, "%s\n%s", documented, output)
-					key = agePublicKey.FindString(string(output))
+					key = agePublicKey.FindString(harness.MustRun(t, command))
 					continue
 				}
 				running, b := follow(t, command), plain

@@ -38,8 +38,7 @@ func TestABackupUnderTheFaultsOfRobustHasTheHashesOfTheServer(t *testing.T) {
 		t.Skip("[needs $BACKUP_ROBUST]")
 	}
 	robust := filepath.Join(t.TempDir(), "robust")
-	said, err := exec.Command("go", "build", "-o", robust, "../robust").CombinedOutput()
-	require.NoError(t, err, string(said))
+	harness.RunProgram(t, "go", "build", "-o", robust, "../robust")
 	first, _ := strconv.ParseInt(os.Getenv("ETCHED_SEED"), 10, 64)
 	if first == 0 {
 		first = time.Now().Unix()

@@ -18,6 +18,7 @@ import (
 	"sigs.k8s.io/yaml"
 
 	"etched.local/compat-tests/support/harness"
+	"etched.local/compat-tests/support/process"
 )
 
 // A backup follows a live server, real etcd or etched. What it restores has to have the server's hash.
@@ -40,8 +41,7 @@ func inFolder(t *testing.T) backups {
 func (b backups) command(args ...string) *exec.Cmd {
 	command := exec.Command(harness.Binary("etchedutl"), append([]string{"backup"}, args...)...)
 	command.Env = append(os.Environ(), b.env...)
-	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	return command
+	return process.Tied(command)
 }
 
 // run starts `backup run`.
@@ -67,11 +67,7 @@ func follow(t *testing.T, command *exec.Cmd) *copying {
 // must runs a command that reads the backup, and returns its output.
 func (b backups) must(t *testing.T, name string, more ...string) string {
 	t.Helper()
-	said, err := b.command(append([]string{name, "--from", b.place}, more...)...).CombinedOutput()
-	if err != nil {
-		t.Fatalf("backup %s %v: %v\n%s", name, more, err, said)
-	}
-	return string(said)
+	return harness.MustRun(t, b.command(append([]string{name, "--from", b.place}, more...)...))
 }
 
 // reaches waits until everything up to the server's present revision is stored.
@@ -128,15 +124,8 @@ func stop(t *testing.T, running *copying) {
 }
 
 func onEach(t *testing.T, body func(t *testing.T, from *Case), more ...harness.Kind) {
-	t.Parallel()
-	harness.NeedsEtched(t)
-	for _, kind := range append([]harness.Kind{harness.Etcd, harness.Etched}, more...) {
-		t.Run(string(kind), func(t *testing.T) {
-			t.Parallel()
-			needs(t, kind)
-			body(t, sourceOf(t, kind))
-		})
-	}
+	kinds := append([]harness.Kind{harness.Etcd, harness.Etched}, more...)
+	harness.EachKind(t, kinds, func(t *testing.T, kind harness.Kind) { body(t, sourceOf(t, kind)) })
 }
 
 // advance waits for this many more revisions.
@@ -284,10 +273,7 @@ func TestABackupHasNoFileThatOthersCanRead(t *testing.T) {
 
 func backupMetric(t *testing.T, address, name string) float64 {
 	t.Helper()
-	_, after, _ := strings.Cut(get(t, "http://"+address+"/metrics"), "\netched_backup_"+name+" ")
-	value, err := strconv.ParseFloat(strings.SplitN(after, "\n", 2)[0], 64)
-	require.NoError(t, err)
-	return value
+	return harness.Sample(t, get(t, "http://"+address+"/metrics"), "etched_backup_"+name)
 }
 
 // serviceCommands are the command lines of the backup's systemd unit and of its objects for Kubernetes.

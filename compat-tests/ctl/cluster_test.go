@@ -1,12 +1,8 @@
 package ctl
 
 import (
-	"bytes"
 	"context"
-	"errors"
 	"fmt"
-	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -14,10 +10,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 	"google.golang.org/grpc"
 
 	"etched.local/compat-tests/support/harness"
@@ -70,15 +64,7 @@ func onBothClusters(t *testing.T, body func(c *three)) {
 }
 
 // client of one member.
-func (c *three) client(number int) *clientv3.Client {
-	c.Helper()
-	config := clientv3.Config{Endpoints: []string{c.Members[number].Client}, DialTimeout: harness.Deadline,
-		Logger: zap.NewNop()}
-	client, err := clientv3.New(config)
-	require.NoError(c, err)
-	c.Cleanup(func() { client.Close() })
-	return client
-}
+func (c *three) client(number int) *clientv3.Client { return harness.ClientOf(c, c.Members[number]) }
 
 func (c *three) soon() context.Context {
 	ctx, cancel := context.WithTimeout(context.Background(), harness.Deadline)
@@ -153,15 +139,7 @@ func execute(t *testing.T, program string, args ...string) (stdout, stderr strin
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), commandTimeout)
 	defer cancel()
-	command := exec.CommandContext(ctx, harness.Binary(program), args...)
-	command.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool { return strings.HasPrefix(entry, "ETCDCTL_") })
-	var out, failures bytes.Buffer
-	command.Stdout, command.Stderr = &out, &failures
-	var exit *exec.ExitError
-	if err := command.Run(); err != nil && !errors.As(err, &exit) {
-		t.Fatalf("%s %v: %v", program, args, err)
-	}
-	return out.String(), failures.String(), command.ProcessState.ExitCode()
+	return harness.Execute(t, toolCommand(ctx, program, args...))
 }
 
 // at is the addresses of these members.

@@ -2,10 +2,7 @@ package ctl
 
 import (
 	"encoding/binary"
-	"errors"
 	"fmt"
-	"io"
-	"net"
 	"path"
 	"path/filepath"
 	"sync"
@@ -16,7 +13,6 @@ import (
 	"github.com/stretchr/testify/require"
 	bolt "go.etcd.io/bbolt"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"etched.local/compat-tests/support/harness"
@@ -26,42 +22,15 @@ import (
 // `before` with the name of the method, and the number of its calls so far, starting at 1.
 func startInterceptingProxy(t *testing.T, server *harness.Server, before func(method string, count int)) string {
 	t.Helper()
-	upstream := server.Dial(t)
 	var mu sync.Mutex
 	counts := map[string]int{}
-	handle := func(_ any, client grpc.ServerStream) error {
-		method, _ := grpc.MethodFromServerStream(client)
+	return harness.InterceptCalls(t, server, func(method string) error {
 		mu.Lock()
+		defer mu.Unlock()
 		counts[method]++
 		before(path.Base(method), counts[method])
-		mu.Unlock()
-		description := &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}
-		call, err := upstream.NewStream(client.Context(), description, method, grpc.ForceCodec(harness.BytesCodec{}))
-		if err != nil {
-			return err
-		}
-		go func() {
-			for request := []byte(nil); client.RecvMsg(&request) == nil && call.SendMsg(request) == nil; {
-			}
-			_ = call.CloseSend()
-		}()
-		for err == nil {
-			var response []byte
-			if err = call.RecvMsg(&response); err == nil {
-				err = client.SendMsg(response)
-			}
-		}
-		if errors.Is(err, io.EOF) {
-			return nil
-		}
-		return err
-	}
-	proxy := grpc.NewServer(grpc.ForceServerCodec(harness.BytesCodec{}), grpc.UnknownServiceHandler(handle))
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	go func() { _ = proxy.Serve(listener) }()
-	t.Cleanup(proxy.Stop)
-	return listener.Addr().String()
+		return nil
+	})
 }
 
 // storedLeases returns the TTLs in a directory of etched by the ids of the leases. No server runs, so none can expire.

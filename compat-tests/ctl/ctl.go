@@ -5,7 +5,7 @@ package ctl
 import (
 	"bufio"
 	"bytes"
-	"errors"
+	"context"
 	"io"
 	"os"
 	"os/exec"
@@ -22,6 +22,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"etched.local/compat-tests/support/harness"
+	"etched.local/compat-tests/support/process"
 )
 
 // Case adds etcdctl to the harness's case.
@@ -90,11 +91,13 @@ func Plain(text string) string {
 
 func (c *Case) command(args ...string) *exec.Cmd {
 	args = slices.Concat([]string{"--endpoints", c.Server.Client}, c.Server.Secured.Flags(), args)
-	command := exec.CommandContext(c.T.Context(), harness.Binary("etcdctl"), args...)
-	command.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool {
-		return strings.HasPrefix(entry, "ETCDCTL_") // flags of its own, and where it is
-	})
-	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	return toolCommand(c.T.Context(), "etcdctl", args...)
+}
+
+// toolCommand leaves out the variables of etcdctl, which would take them for flags. One of them says where it is.
+func toolCommand(ctx context.Context, program string, args ...string) *exec.Cmd {
+	command := exec.CommandContext(ctx, harness.Binary(program), args...)
+	command.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool { return strings.HasPrefix(entry, "ETCDCTL_") })
 	return command
 }
 
@@ -119,56 +122,40 @@ func (c *Case) RunWith(stdin string, args ...string) string {
 // Must is Run of something that has to succeed; its output is not recorded.
 func (c *Case) Must(args ...string) string {
 	c.Helper()
-	stdout, stderr, code := c.Execute("", args...)
-	if code != 0 {
-		c.Fatalf("etcdctl %v: exit %d\n%s%s", args, code, stdout, stderr)
-	}
-	return stdout
+	return harness.Stdout(c, c.command(args...))
 }
 
 func (c *Case) Execute(stdin string, args ...string) (string, string, int) {
 	c.Helper()
 	command := c.command(args...)
-	var stdout, stderr bytes.Buffer
-	command.Stdin, command.Stdout, command.Stderr = strings.NewReader(stdin), &stdout, &stderr
-	var exit *exec.ExitError
-	if err := command.Run(); err != nil && !errors.As(err, &exit) {
-		c.Fatalf("etcdctl %v: %v", args, err)
-	}
-	return stdout.String(), stderr.String(), command.ProcessState.ExitCode()
+	command.Stdin = strings.NewReader(stdin)
+	return harness.Execute(c, command)
 }
 
 // Running is an etcdctl that goes on until it is interrupted.
 type Running struct {
-	c       *Case
-	command *exec.Cmd
-	stdin   io.WriteCloser
-	lines   chan string
-	stderr  lockedBuffer
-	done    chan struct{}
+	c     *Case
+	run   *process.Dialogue
+	lines chan string
+	done  chan struct{}
 }
 
 // Begin starts an etcdctl that does not end by itself.
 func (c *Case) Begin(args ...string) *Running {
 	c.Helper()
-	r := &Running{c: c, command: c.command(args...), lines: make(chan string, 1000), done: make(chan struct{})}
-	stdout, err := r.command.StdoutPipe()
+	run, err := process.StartDialogue(c.command(args...))
 	require.NoError(c, err)
-	if r.stdin, err = r.command.StdinPipe(); err != nil {
-		c.Fatal(err)
-	}
-	r.command.Stderr = &r.stderr
-	require.NoError(c, r.command.Start())
+	r := &Running{c: c, run: run, lines: make(chan string, 1000), done: make(chan struct{})}
 	go func() {
-		lines := bufio.NewScanner(stdout)
+		lines := bufio.NewScanner(run.Output)
 		for lines.Scan() {
 			r.lines <- lines.Text()
 		}
 		close(r.lines)
-		_ = r.command.Wait()
+		<-run.Exited()
 		close(r.done)
 	}()
-	c.Cleanup(func() { _ = r.command.Process.Kill(); <-r.done })
+	c.Cleanup(run.Kill)
 	return r
 }
 
@@ -181,11 +168,11 @@ func (r *Running) Lines(step string, n int) []string {
 		select {
 		case line, ok := <-r.lines:
 			if !ok {
-				r.c.Fatalf("%s: etcdctl ended after %q: %s", step, got, r.stderr.String())
+				r.c.Fatalf("%s: etcdctl ended after %q: %s", step, got, r.run.Log())
 			}
 			got = append(got, line)
 		case <-deadline:
-			r.c.Fatalf("%s: only %q in %v: %s", step, got, harness.Deadline, r.stderr.String())
+			r.c.Fatalf("%s: only %q in %v: %s", step, got, harness.Deadline, r.run.Log())
 		}
 	}
 	r.c.Note(step, Plain(strings.Join(got, "\n")))
@@ -207,7 +194,7 @@ func (r *Running) Quiet(step string) {
 // Type writes a line to standard input.
 func (r *Running) Type(line string) {
 	r.c.Helper()
-	if _, err := io.WriteString(r.stdin, line+"\n"); err != nil {
+	if _, err := io.WriteString(r.run.Input, line+"\n"); err != nil {
 		r.c.Fatal(err)
 	}
 }
@@ -215,12 +202,12 @@ func (r *Running) Type(line string) {
 // Interrupt sends SIGINT and waits for the end.
 func (r *Running) Interrupt() {
 	r.c.Helper()
-	_ = r.command.Process.Signal(syscall.SIGINT)
+	r.run.Signal(syscall.SIGINT)
 	r.Wait()
 }
 
 // Kill sends SIGKILL.
-func (r *Running) Kill() { _ = r.command.Process.Kill() }
+func (r *Running) Kill() { r.run.Signal(syscall.SIGKILL) }
 
 // Rest is what an ended etcdctl printed beyond the lines waited for.
 func Rest(r *Running) (lines []string) {
@@ -237,11 +224,11 @@ func Collect(r *Running, step string, n int) (got []string) {
 		select {
 		case line, ok := <-r.lines:
 			if !ok {
-				r.c.Fatalf("%s: ended after %q: %s", step, got, r.stderr.String())
+				r.c.Fatalf("%s: ended after %q: %s", step, got, r.run.Log())
 			}
 			got = append(got, line)
 		case <-r.c.Context().Done():
-			r.c.Fatalf("%s: only %q: %s", step, got, r.stderr.String())
+			r.c.Fatalf("%s: only %q: %s", step, got, r.run.Log())
 		}
 	}
 	return got
@@ -253,9 +240,9 @@ func (r *Running) Wait() int {
 	select {
 	case <-r.done:
 	case <-time.After(harness.Deadline):
-		r.c.Fatalf("etcdctl does not end: %s", r.stderr.String())
+		r.c.Fatalf("etcdctl does not end: %s", r.run.Log())
 	}
-	return r.command.ProcessState.ExitCode()
+	return r.run.State().ExitCode()
 }
 
 type lockedBuffer struct {

@@ -37,7 +37,7 @@ func sameAsEtcdutl(t *testing.T, file string, command ...string) {
 }
 
 func TestEtcdSnapshotsAndDatabasesAreReadLikeEtcdutl(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd34, etcd35, harness.Etcd, harness.Etched}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd34, etcd35, harness.Etcd, harness.Etched}, func(t *testing.T, kind harness.Kind) {
 		src, snapshot := withFreePages(t, kind), filepath.Join(t.TempDir(), "snapshot")
 		src.Must("snapshot", "save", snapshot)
 		src.Server.Stop(t)
@@ -65,7 +65,7 @@ func TestEtcdSnapshotsAndDatabasesAreReadLikeEtcdutl(t *testing.T) {
 }
 
 func TestDefragOfEtcdDataDirRequiresStoppedEtcd(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd34, etcd35, harness.Etcd}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd34, etcd35, harness.Etcd}, func(t *testing.T, kind harness.Kind) {
 		src := withFreePages(t, kind)
 		data := src.Server.DataDir
 		store := filepath.Join(data, "member/snap/db")

@@ -26,10 +26,7 @@ import (
 // etched is a case on an etched of its own.
 func etched(t *testing.T, flags ...string) *Case {
 	t.Helper()
-	server := harness.Start(t, harness.Etched, append([]string{"--bcrypt-cost", "4"}, flags...)...)
-	conn := server.Dial(t)
-	return &Case{Case: &harness.Case{T: t, Server: server, Conn: conn, KV: pb.NewKVClient(conn), Lease: pb.NewLeaseClient(conn),
-		Maintenance: pb.NewMaintenanceClient(conn), Cluster: pb.NewClusterClient(conn)}}
+	return sourceOf(t, harness.Etched, flags...)
 }
 
 // goBack makes etcd's directory and says where it is; the source keeps every byte.
@@ -216,10 +213,8 @@ func everything(t *testing.T, server *harness.Server) []string {
 // etcd write on, and has that taken over again.
 func sameAfterGoingBack(t *testing.T, data string) {
 	t.Helper()
-	mine, out := filepath.Join(t.TempDir(), "mine"), goBack(t, data)
-	if output, err := exec.Command("cp", "-a", "--sparse=always", data, mine).CombinedOutput(); err != nil {
-		t.Fatalf("%v\n%s", err, output)
-	}
+	out := goBack(t, data)
+	mine := copied(t, data)
 	ours := harness.Start(t, harness.Etched, "--data-dir", mine, "--bcrypt-cost", "4")
 	said := everything(t, ours)
 	ours.Stop(t)
@@ -312,9 +307,7 @@ func TestWhatCannotGoBackIsRefusedInOneLineAndASecondTryWorks(t *testing.T) {
 		"empty":     func([]byte) []byte { return nil },
 	} {
 		damaged := filepath.Join(t.TempDir(), "damaged")
-		if output, err := exec.Command("cp", "-a", "--sparse=always", data, damaged).CombinedOutput(); err != nil {
-			t.Fatalf("%v\n%s", err, output)
-		}
+		harness.RunProgram(t, "cp", "-a", "--sparse=always", data, damaged)
 		store := filepath.Join(damaged, "member", "snap", "db")
 		content, err := os.ReadFile(store)
 		require.NoError(t, err)
@@ -376,13 +369,11 @@ func TestGoingBackThatWasKilledIsDoneByTheNextTry(t *testing.T) {
 			t.Fatalf("only %d of %d kills came before the end", kills, triesMax)
 		}
 		require.NoError(t, os.RemoveAll(out))
-		command := migration(t.Context(), data, out)
-		require.NoError(t, command.Start())
+		tool := harness.Background(t, migration(t.Context(), data, out))
 		harness.Eventually(t, "the database is being written", func() bool {
 			return isThere("member.restore/snap/db") || isThere("member")
 		})
-		_ = command.Process.Kill()
-		_ = command.Wait()
+		tool.Kill()
 		if isThere("member") {
 			continue // it was done already
 		}

@@ -1,8 +1,6 @@
 package ctl
 
 import (
-	"io"
-	"net/http"
 	"regexp"
 	"slices"
 	"strings"
@@ -44,13 +42,8 @@ func helpTree(t *testing.T, program string, command ...string) string {
 func allHelp(t *testing.T, kind harness.Kind) string {
 	t.Helper()
 	member := harness.StartCluster(t, []harness.Kind{kind, kind}, "--metrics=extensive").Members[0]
-	response, err := http.Get(member.URL() + "/metrics")
-	require.NoError(t, err)
-	defer response.Body.Close()
-	metrics, err := io.ReadAll(response.Body)
-	require.NoError(t, err)
 	server := string(kind)
-	return string(metrics) + helpTree(t, server) + helpTree(t, server, "gateway") +
+	return member.Metrics(t) + helpTree(t, server) + helpTree(t, server, "gateway") +
 		helpTree(t, server, "grpc-proxy") + helpTree(t, server+"utl")
 }
 

@@ -15,7 +15,7 @@ import (
 )
 
 func TestDatabaseOfKilledMemberIsRefusedUntilCleanStop(t *testing.T) {
-	eachRelease(t, []harness.Kind{harness.Etched, etcd35, harness.Etcd}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{harness.Etched, etcd35, harness.Etcd}, func(t *testing.T, kind harness.Kind) {
 		data := filepath.Join(t.TempDir(), "my data")
 		src := sourceOf(t, kind, "--backend-batch-interval=1h")
 		require.NoError(t, os.Symlink(src.Server.DataDir, data))

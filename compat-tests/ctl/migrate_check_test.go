@@ -14,7 +14,7 @@ import (
 )
 
 func TestMigrationChecksPassOnlyIfServerWouldStart(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd3516}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd3516}, func(t *testing.T, kind harness.Kind) {
 		// The check waits longer for a response if the election timeout is longer.
 		const longElectionTimeout = "--election-timeout=5000"
 		members := harness.StartCluster(t, []harness.Kind{kind, kind}, "--peer-auto-tls", "--bcrypt-cost=4").Members

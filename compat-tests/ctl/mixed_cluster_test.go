@@ -51,7 +51,7 @@ func (c *Case) raiseNoSpace() {
 var deleteAll = &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
 
 func TestRequestRejectedByEtchedIsNotAppliedByOlderMember(t *testing.T) {
-	eachRelease(t, older, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, older, func(t *testing.T, kind harness.Kind) {
 		members, etchedMember, etcdMember := startMixedCluster(t, kind)
 		alwaysFalse := []*pb.Compare{{Key: []byte("hers"), Result: pb.Compare_LESS}}
 		for _, row := range []struct {
@@ -98,7 +98,7 @@ func TestRequestRejectedByEtchedIsNotAppliedByOlderMember(t *testing.T) {
 }
 
 func TestCorruptAlarmIsRaisedWhenEtcd35SkipsPermissionCheck(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
 		_, etchedMember, etcdMember := startMixedCluster(t, kind)
 		etchedMember.raiseNoSpace()
 		// An entry of its own shows that this member has applied all earlier ones.
@@ -110,7 +110,7 @@ func TestCorruptAlarmIsRaisedWhenEtcd35SkipsPermissionCheck(t *testing.T) {
 }
 
 func TestErrorIsLoggedWhenEtcd35ChangesUsersWithoutPermission(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
 		_, etchedMember, etcdMember := startMixedCluster(t, kind)
 		etcdMember.raiseNoSpace()
 		require.NotContains(t, etchedMember.Server.Log(), "refused a change of users")
@@ -124,7 +124,7 @@ func TestErrorIsLoggedWhenEtcd35ChangesUsersWithoutPermission(t *testing.T) {
 
 // Some protobuf libraries send fields that are empty. etcd never has those in its log.
 func TestExplicitEmptyRangeEndDeletesOneKeyOnOlderMember(t *testing.T) {
-	eachRelease(t, older, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, older, func(t *testing.T, kind harness.Kind) {
 		members, etchedMember, _ := startMixedCluster(t, kind)
 		deletion := &pb.DeleteRangeRequest{Key: []byte("hers")}
 		// Field 2, with no bytes.
@@ -142,7 +142,7 @@ func TestExplicitEmptyRangeEndDeletesOneKeyOnOlderMember(t *testing.T) {
 }
 
 func TestV2WriteStopsNeitherEtchedNorRollback(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
 		cluster := harness.PrepareCluster(t, []harness.Kind{kind, harness.Etched}, "--election-timeout=4000")
 		etcdMember, etchedMember := cluster.Members[0], cluster.Members[1]
 		etcdMember.SetEnv("ETCD_ENABLE_V2=true")
@@ -170,7 +170,7 @@ func TestV2WriteStopsNeitherEtchedNorRollback(t *testing.T) {
 }
 
 func TestClusterVersion35AllowsOneLearnerAndNoDowngrade(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
 		src := sourceOf(t, kind)
 		awaitClusterVersion(t, []*harness.Server{src.Server}, kind)
 		src.Server.Stop(t)
@@ -184,7 +184,7 @@ func TestClusterVersion35AllowsOneLearnerAndNoDowngrade(t *testing.T) {
 }
 
 func TestConversionIsRejectedWithUnsafeEtcdPeer(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
 		// The other member only tells its release.
 		var release atomic.Value
 		release.Store("3.5.35")
@@ -233,7 +233,7 @@ func TestConversionIsRejectedWithUnsafeEtcdPeer(t *testing.T) {
 }
 
 func TestJoinIsRejectedWithUnsafeEtcdPeer(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
 		cluster := harness.StartCluster(t, []harness.Kind{kind})
 		awaitClusterVersion(t, cluster.Members, kind)
 		etchedMember := cluster.Prepare(t, harness.Etched)
@@ -245,7 +245,7 @@ func TestJoinIsRejectedWithUnsafeEtcdPeer(t *testing.T) {
 }
 
 func TestInPlaceConversionResumesAfterAnyStep(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd36}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd36}, func(t *testing.T, kind harness.Kind) {
 		etchedMember := etched(t)
 		etchedMember.Put("a", "1")
 		etchedMember.Must("member", "add", "y", "--learner", "--peer-urls=http://"+harness.FreePort(t))

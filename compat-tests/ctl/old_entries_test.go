@@ -13,7 +13,7 @@ import (
 
 func TestNewMemberAppliesEtcd34UserEntriesFromLog(t *testing.T) {
 	needs(t, etcd35)
-	eachRelease(t, []harness.Kind{etcd34}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd34}, func(t *testing.T, kind harness.Kind) {
 		cluster := harness.StartCluster(t, []harness.Kind{kind}, "--bcrypt-cost=4")
 		etcdMember := cluster.Members[0]
 		awaitClusterVersion(t, cluster.Members, kind)

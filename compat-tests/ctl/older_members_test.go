@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"hash/crc32"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"testing"
 
@@ -87,13 +86,9 @@ func TestALogWhoseLastSnapshotIsOfEtcd34IsTakenOver(t *testing.T) {
 		require.NoError(t, err)
 		checked(t, data, "etched can convert this directory")
 		aside := t.TempDir()
-		if output, err := exec.Command("sh", "-c", `mv "$0"/member/snap/*.snap "$1"`, data, aside).CombinedOutput(); err != nil {
-			t.Fatalf("%v\n%s", err, output)
-		}
+		harness.RunProgram(t, "sh", "-c", `mv "$0"/member/snap/*.snap "$1"`, data, aside)
 		leftAlone(t, data, "its last snapshot was written by etcd 3.4", "--snapshot-count=10")
-		if output, err := exec.Command("sh", "-c", `mv "$1"/*.snap "$0"/member/snap`, data, aside).CombinedOutput(); err != nil {
-			t.Fatalf("%v\n%s", err, output)
-		}
+		harness.RunProgram(t, "sh", "-c", `mv "$1"/*.snap "$0"/member/snap`, data, aside)
 		served := harness.Start(t, harness.Etched, "--data-dir", data)
 		hash, err := pb.NewMaintenanceClient(served.Dial(t)).HashKV(t.Context(), &pb.HashKVRequest{})
 		if err != nil || hash.Hash != want.Hash {

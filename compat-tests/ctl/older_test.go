@@ -41,14 +41,7 @@ func caseOn(t *testing.T, server *harness.Server) *Case {
 		Maintenance: pb.NewMaintenanceClient(conn), Cluster: pb.NewClusterClient(conn)}}
 }
 
-func copied(t *testing.T, data string) string {
-	t.Helper()
-	mine := filepath.Join(t.TempDir(), "data")
-	if output, err := exec.Command("cp", "-a", "--sparse=always", data, mine).CombinedOutput(); err != nil {
-		t.Fatalf("%v\n%s", err, output)
-	}
-	return mine
-}
+var copied = harness.CopyOf
 
 // needs leaves a test out where this kind of server is not there.
 func needs(t *testing.T, kind harness.Kind) {
@@ -195,7 +188,7 @@ func TestADirectoryWhoseMembersAreKeptTwiceDifferentlyHasThoseThatItsEtcdReads(t
 
 // etcd 3.6 can store its storage version four seconds after its cluster version.
 func TestADirectoryOfEtcd36WithoutAStorageVersionIsNotTakenForOneOfEtcd35(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd36}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd36}, func(t *testing.T, kind harness.Kind) {
 		data := withExtraMemberRow(t, kind)
 		editDatabase(t, data, func(tx *bolt.Tx) error { return tx.Bucket([]byte("meta")).Delete([]byte("storageVersion")) })
 		checked(t, data, "etched can convert this directory")
@@ -268,18 +261,13 @@ func TestATakeOverThatWasKilledIsDoneByTheNextStart(t *testing.T) {
 	snap := filepath.Join(data, "member", "snap")
 	kills := 0
 	for range 5 {
-		command := exec.Command(harness.Binary("etched"), "--data-dir", data, "--listen-client-urls", "http://127.0.0.1:0",
-			"--advertise-client-urls", "http://127.0.0.1:0", "--listen-peer-urls", "http://127.0.0.1:0")
-		if err := command.Start(); err != nil {
-			t.Fatal(err)
-		}
+		server := harness.Background(t, etchedOn(data))
 		harness.Eventually(t, "a take-over begins", func() bool {
 			_, err := os.Stat(filepath.Join(snap, "db.takeover"))
 			_, done := os.Stat(filepath.Join(snap, "db.etcd-3.7"))
 			return err == nil || done == nil
 		})
-		_ = command.Process.Kill()
-		_ = command.Wait()
+		server.Kill()
 		if _, err := os.Stat(filepath.Join(snap, "db.takeover")); err == nil {
 			kills++
 		}
@@ -301,9 +289,7 @@ func readOnly(t *testing.T, data string) (string, func(arguments ...string) *exe
 	mine, tool := copied(t, data), filepath.Join(t.TempDir(), "etchedutl")
 	for _, line := range [][]string{{"cp", harness.Binary("etchedutl"), tool}, {"chmod", "-R", "a-w,a+rX", mine},
 		{"chmod", "a+rx", filepath.Dir(filepath.Dir(mine)), filepath.Dir(mine), filepath.Dir(tool)}} {
-		if output, err := exec.Command(line[0], line[1:]...).CombinedOutput(); err != nil {
-			t.Fatalf("%v\n%s", err, output)
-		}
+		harness.RunProgram(t, line[0], line[1:]...)
 	}
 	t.Cleanup(func() { _ = exec.Command("chmod", "-R", "u+w", mine).Run() })
 	return mine, func(arguments ...string) *exec.Cmd {

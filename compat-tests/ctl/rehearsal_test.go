@@ -38,7 +38,7 @@ func rehearse(t *testing.T, want int, snapshot, data string, extra ...string) st
 }
 
 func TestRehearsalMatchesEveryReleaseAndChangesNothing(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd34, etcd35, etcd36, harness.Etcd}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd34, etcd35, etcd36, harness.Etcd}, func(t *testing.T, kind harness.Kind) {
 		snapshot, data := rehearsalInputs(t, kind)
 		before := sums(t, data)
 		var report struct {
@@ -57,7 +57,7 @@ func TestRehearsalMatchesEveryReleaseAndChangesNothing(t *testing.T) {
 }
 
 func TestRehearsalAcceptsLiveCopyWithSnapshotAsDatabase(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd35, etcd36, harness.Etcd}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd35, etcd36, harness.Etcd}, func(t *testing.T, kind harness.Kind) {
 		src, first, second := sourceOf(t, kind), filepath.Join(t.TempDir(), "first"), filepath.Join(t.TempDir(), "second")
 		src.Put("a", "1")
 		src.Must("snapshot", "save", first)

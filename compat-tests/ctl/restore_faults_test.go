@@ -62,9 +62,9 @@ func stagedRestore(t *testing.T, size string, extra ...string) (*restoreRun, []s
 
 func (m *restoreMachine) mustExit(t *testing.T, code int, text string) {
 	t.Helper()
-	require.True(t, m.process.Wait(2*time.Minute), m.log.Tail(6))
-	require.Equal(t, code, m.process.State().ExitCode(), m.log.Tail(6))
-	require.Contains(t, m.log.String(), text)
+	require.True(t, m.process.Wait(2*time.Minute), m.process.Log().Tail(6))
+	require.Equal(t, code, m.process.State().ExitCode(), m.process.Log().Tail(6))
+	require.Contains(t, m.process.Log().String(), text)
 }
 
 func TestRunningServerLeavesRestoredDataUnchanged(t *testing.T) {
@@ -138,7 +138,7 @@ func TestMemberAwaitingRepairLeavesRestoredDataUnchanged(t *testing.T) {
 	m := r.old[0]
 	require.NoError(t, os.Truncate(m.root+"/data/member/snap/db", 1000))
 	m.start(t, r.old)
-	harness.Within(t, time.Minute, "standby", func() bool { return strings.Contains(m.log.String(), "waiting for the other members") })
+	harness.Within(t, time.Minute, "standby", func() bool { return strings.Contains(m.process.Log().String(), "waiting for the other members") })
 	m.moveIn(t, staged[0])
 	defer requireUntouched(t, m.root)()
 	for _, donor := range r.old[1:] {
@@ -175,7 +175,7 @@ func TestInPlaceConversionLeavesRestoredDataUnchanged(t *testing.T) {
 				if hasLink {
 					scriptIn(t, root, "mv data/member/wal data/log; ln -s ../log data/member/wal")
 				}
-				staged := coldCopy(t, root)
+				staged := copied(t, root)
 				// The command reads this marker after it has opened the database, and waits for the writer of a pipe.
 				marker := root + "/data/member/damage"
 				require.NoError(t, syscall.Mkfifo(marker, 0o600))
@@ -214,12 +214,12 @@ func TestRestoredMemberRemovedFromOldClusterKeepsItsData(t *testing.T) {
 	for _, gates := range []string{"SelfRepair=false", "SelfRepair=true"} {
 		m.start(t, r.old, "--feature-gates="+gates)
 		harness.Within(t, time.Minute, "an exit, or standby", func() bool {
-			return !m.process.Alive() || strings.Contains(m.log.String(), "waiting for the other members")
+			return !m.process.Alive() || strings.Contains(m.process.Log().String(), "waiting for the other members")
 		})
 		if !m.process.Alive() {
 			m.mustExit(t, 1, "restore the same snapshot on them")
 		}
-		require.NotContains(t, m.log.String(), "must be removed")
+		require.NotContains(t, m.process.Log().String(), "must be removed")
 		m.process.Kill()
 	}
 	killMachines(r.old)
@@ -250,7 +250,7 @@ func TestMemberRestoredFromEmptySnapshotKeepsDataDespiteOldCluster(t *testing.T)
 	for range 2 {
 		m.start(t, r.old)
 		m.mustExit(t, 1, "restore the same snapshot on them")
-		require.NotContains(t, m.log.String(), "must be removed")
+		require.NotContains(t, m.process.Log().String(), "must be removed")
 	}
 }
 

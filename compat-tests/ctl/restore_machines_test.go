@@ -33,7 +33,6 @@ type restoreMachine struct {
 	root      string
 	hasWalDir bool
 	process   *process.Process
-	log       *process.Log
 }
 
 func newRestoreMachine(t *testing.T, program, name string, hasWalDir bool) *restoreMachine {
@@ -41,27 +40,33 @@ func newRestoreMachine(t *testing.T, program, name string, hasWalDir bool) *rest
 		client: harness.FreePort(t), peer: "http://" + harness.FreePort(t), root: filepath.Join(t.TempDir(), "root")}
 }
 
-// flags are those that a restore and the server have in common.
-func (m *restoreMachine) flags(root string, cluster []*restoreMachine) []string {
-	var initial []string
-	for _, member := range cluster {
-		initial = append(initial, member.name+"="+member.peer)
-	}
-	flags := []string{"--name", m.name, "--data-dir", root + "/data", "--initial-advertise-peer-urls", m.peer,
-		"--initial-cluster", strings.Join(initial, ","), "--initial-cluster-token", m.token}
+// AsMember has the settings that do not depend on the cluster.
+func (m *restoreMachine) AsMember() *process.Member {
+	return &process.Member{Name: m.name, ClientURL: "http://" + m.client, PeerURL: m.peer, Token: m.token}
+}
+
+// settings are those for the directories in `root`. A restore and the server both need the further flags.
+func (m *restoreMachine) settings(root string, cluster []*restoreMachine) (member *process.Member, flags []string) {
+	member = m.AsMember()
+	member.DataDir, member.InitialCluster = root+"/data", process.InitialCluster(cluster...)
 	if m.hasWalDir {
-		flags = append(flags, "--wal-dir", root+"/wal")
+		flags = []string{"--wal-dir", root + "/wal"}
 	}
-	return flags
+	return member, flags
+}
+
+// flags are those of a restore.
+func (m *restoreMachine) flags(root string, cluster []*restoreMachine) []string {
+	member, flags := m.settings(root, cluster)
+	return append(member.Identity(), flags...)
 }
 
 func (m *restoreMachine) start(t *testing.T, cluster []*restoreMachine, extra ...string) {
 	t.Helper()
-	flags := append(m.flags(m.root, cluster), "--listen-peer-urls", m.peer, "--listen-client-urls", "http://"+m.client,
-		"--advertise-client-urls", "http://"+m.client, "--strict-reconfig-check=false", "--bcrypt-cost=4")
-	m.log = &process.Log{}
+	member, flags := m.settings(m.root, cluster)
+	flags = slices.Concat(flags, []string{"--strict-reconfig-check=false", "--bcrypt-cost=4"}, extra)
 	var err error
-	m.process, err = process.Start(exec.Command(harness.Binary(m.program), append(flags, extra...)...), m.log)
+	m.process, err = process.Server{Program: harness.Binary(m.program)}.Start(member.Flags(flags...))
 	require.NoError(t, err)
 	t.Cleanup(m.process.Kill)
 }
@@ -79,13 +84,6 @@ func killMachines(machines []*restoreMachine) {
 	for _, m := range machines {
 		m.process.Kill()
 	}
-}
-
-func coldCopy(t *testing.T, path string) string {
-	t.Helper()
-	target := filepath.Join(t.TempDir(), "copy")
-	require.NoError(t, exec.Command("cp", "-a", "--sparse=always", path, target).Run())
-	return target
 }
 
 // rootSession is a connection, with a login as root if authentication is enabled.
@@ -125,7 +123,7 @@ func (m *restoreMachine) retry(limit time.Duration, calls func(rootSession) erro
 			return nil
 		}
 		if m.process.Wait(100*time.Millisecond) || time.Since(start) > limit {
-			return fmt.Errorf("%s (%s): %w\n%s", m.name, m.program, err, m.log.Tail(6))
+			return fmt.Errorf("%s (%s): %w\n%s", m.name, m.program, err, m.process.Log().Tail(6))
 		}
 	}
 }
@@ -240,9 +238,6 @@ func restoreWith(t *testing.T, tool string, args ...string) error {
 		program = filepath.Join(filepath.Dir(harness.Binary("etcd-"+release)), name)
 	}
 	require.FileExists(t, program)
-	command := exec.CommandContext(t.Context(), program, append([]string{"snapshot", "restore"}, args...)...)
-	if output, err := command.CombinedOutput(); err != nil {
-		return fmt.Errorf("%s: %w\n%s", tool, err, output)
-	}
-	return nil
+	_, err := process.Run(exec.Command(program, append([]string{"snapshot", "restore"}, args...)...))
+	return err
 }

@@ -150,7 +150,7 @@ func backUpCell(t *testing.T, cell restoreCell) *restoreRun {
 	require.Zero(t, code, stderr)
 	for _, m := range r.old {
 		require.True(t, m.process.Stop(time.Minute))
-		r.copies = append(r.copies, coldCopy(t, m.root))
+		r.copies = append(r.copies, copied(t, m.root))
 	}
 	if cell["input"] != "snapshot" {
 		r.input = r.copies[0] + "/data/member/snap/db"
@@ -267,7 +267,7 @@ func (r *restoreRun) expected() restoredData {
 func (r *restoreRun) stage(tool string) (staged []string, err error) {
 	for i, m := range r.running() {
 		if tool == "cp" {
-			staged = append(staged, coldCopy(r.t, r.copies[i]))
+			staged = append(staged, copied(r.t, r.copies[i]))
 			continue
 		}
 		staged = append(staged, filepath.Join(r.t.TempDir(), "staged"))
@@ -291,7 +291,7 @@ func (r *restoreRun) restore(program, tool string, limit time.Duration) (state r
 	}
 	if r.cell["order"] != "first" {
 		for i, m := range r.old {
-			m.moveIn(r.t, coldCopy(r.t, r.copies[i]))
+			m.moveIn(r.t, copied(r.t, r.copies[i]))
 		}
 		r.startOld()
 		applyChange(r.t, r.old[0], rootSession.DeleteRange, &pb.DeleteRangeRequest{Key: []byte("a")})
@@ -335,7 +335,7 @@ func (r *restoreRun) switchOver(program string, staged []string) {
 		if r.cell["order"] == "in-turn" || r.cell["order"] == "afterwards" && r.cell.has("new-urls") {
 			r.start(m, program)
 			select {
-			case <-m.log.Shows(process.ReadyLine):
+			case <-m.process.Log().Shows(process.ReadyLine):
 			case <-m.process.Exited():
 			case <-time.After(turnLength):
 			}
@@ -364,7 +364,7 @@ func (r *restoreRun) requireLatestWrites() {
 		if err == nil {
 			require.Equal(r.t, r.latest, actual.Data)
 		} else {
-			require.Contains(r.t, m.log.String(), "may have them", err)
+			require.Contains(r.t, m.process.Log().String(), "may have them", err)
 		}
 	}
 }

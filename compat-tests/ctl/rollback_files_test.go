@@ -31,8 +31,7 @@ func scriptIn(t *testing.T, dir, script string, wrapper ...string) {
 	args := append(wrapper, "sh", "-ec", script, harness.Binary("etchedutl"))
 	command := exec.Command(args[0], args[1:]...)
 	command.Dir = dir
-	output, err := command.CombinedOutput()
-	require.NoError(t, err, "%s: %s", script, output)
+	harness.MustRun(t, command)
 }
 
 func requireKeyA(t *testing.T, kind harness.Kind, data string) {
@@ -72,7 +71,7 @@ func TestRollbackAcceptsVolumeRootAsOutDir(t *testing.T) {
 }
 
 func TestInPlaceRollbackKeepsSymlinksAndIsRepeatable(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
 		data := stoppedEtched(t)
 		// These scripts undo the last steps, and so make the states that a killed command leaves.
 		const storeIsOld = `mkdir member.moving-in; (cd member/snap; mkdir -p snap.restore/snap; mv db snap.restore/snap; ln snap.etched/db .)`

@@ -1,8 +1,6 @@
 package ctl
 
 import (
-	"io"
-	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -14,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"etched.local/compat-tests/support/harness"
+	"etched.local/compat-tests/support/process"
 )
 
 // seaweed is an object store with the interface of S3, on loopback. It has the bucket `backups`.
@@ -23,7 +22,7 @@ type seaweed struct {
 	args    []string
 	s3      string
 	master  string
-	process *exec.Cmd
+	process *process.Process
 }
 
 const credentials = `{"identities": [{"name": "backup", "actions": ["Admin"], "credentials": [{"accessKey": "backup", "secretKey": "secret"}]}]}`
@@ -47,16 +46,13 @@ func startSeaweed(t *testing.T) *seaweed {
 	require.NoError(t, os.Mkdir(masterFolder, 0o700))
 	masters := exec.Command(program, append([]string{"master", "-mdir", masterFolder, "-port", master, "-port.grpc", calls,
 		"-volumeSizeLimitMB", "64", "-telemetry=false"}, here...)...)
-	masters.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	require.NoError(t, masters.Start())
-	t.Cleanup(func() { _ = masters.Process.Kill(); _ = masters.Wait() })
+	harness.Background(t, masters)
 	s.args = append([]string{"server", "-dir", folder, "-master=false", "-master.peers", "127.0.0.1:" + master + "." + calls,
 		"-volume.max", "20", "-filer", "-s3", "-s3.config", config, "-s3.port.iceberg", "0"}, here...)
 	for _, part := range []string{"volume", "filer", "s3"} {
 		s.args = append(s.args, "-"+part+".port", port(), "-"+part+".port.grpc", port())
 	}
 	s.s3 = "http://127.0.0.1:" + s.args[slices.Index(s.args, "-s3.port")+1]
-	t.Cleanup(s.kill)
 	s.start()
 	s.master = "127.0.0.1:" + master + "." + calls
 	s.shell("s3.bucket.create -name backups")
@@ -68,8 +64,7 @@ func (s *seaweed) shell(commands string) {
 	s.t.Helper()
 	shell := exec.Command(s.program, "shell", "-master", s.master)
 	shell.Stdin = strings.NewReader(commands + "\n")
-	said, err := shell.CombinedOutput()
-	require.NoError(s.t, err, string(said))
+	harness.MustRun(s.t, shell)
 }
 
 // setQuota limits the bucket. SeaweedFS compares its size with the limit only when it is told to.
@@ -87,34 +82,19 @@ func (s *seaweed) env(secret string) []string {
 
 func (s *seaweed) start() {
 	s.t.Helper()
-	s.process = exec.Command(s.program, s.args...)
-	s.process.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	require.NoError(s.t, s.process.Start())
-	harness.Within(s.t, patience, "an answer of SeaweedFS", func() bool {
-		answer, err := http.Get(s.s3)
-		if err == nil {
-			answer.Body.Close()
-		}
-		return err == nil
-	})
+	s.process = harness.Background(s.t, exec.Command(s.program, s.args...))
+	harness.Within(s.t, patience, "an answer of SeaweedFS", func() bool { return harness.HTTPStatus(s.s3) != 0 })
 }
 
-func (s *seaweed) signal(signal os.Signal) {
+func (s *seaweed) signal(signal syscall.Signal) {
 	s.t.Helper()
-	require.NoError(s.t, s.process.Process.Signal(signal))
+	require.NoError(s.t, syscall.Kill(s.process.Pid(), signal))
 }
 
-func (s *seaweed) kill() {
-	_ = s.process.Process.Kill()
-	_ = s.process.Wait()
-}
+func (s *seaweed) kill() { s.process.Kill() }
 
 func get(t *testing.T, url string) string {
 	t.Helper()
-	answer, err := http.Get(url)
-	require.NoError(t, err)
-	defer answer.Body.Close()
-	text, err := io.ReadAll(answer.Body)
-	require.NoError(t, err)
-	return string(text)
+	_, body := harness.HTTPGet(t, url)
+	return body
 }

@@ -19,8 +19,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
 	"etched.local/compat-tests/support/cmdline"
@@ -155,8 +153,7 @@ func isAcceptedForProxy(etcd, etched lineOutcome) bool {
 // readThrough describes the value of the key `k` at an address.
 func readThrough(t *testing.T, address string) string {
 	t.Helper()
-	conn, err := grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	require.NoError(t, err)
+	conn := harness.DialAddress(t, address)
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), harness.Deadline)
 	defer cancel()

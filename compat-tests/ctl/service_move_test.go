@@ -88,7 +88,7 @@ func newDebianMachine(t *testing.T) debianMachine {
 }
 
 func TestDocumentedDebianMigrationAndRollbackWork(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd34, etcd35}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd34, etcd35}, func(t *testing.T, kind harness.Kind) {
 		m := newDebianMachine(t)
 		etcdMember := m.start(kind, "etcd/default")
 		etcdMember.Put("before", "1")

@@ -32,8 +32,7 @@ func etchedutlOnShare(t *testing.T, share string, args ...string) {
 	t.Helper()
 	command := exec.CommandContext(t.Context(), harness.Binary("etchedutl"), args...)
 	command.Env = append(os.Environ(), share)
-	output, err := command.CombinedOutput()
-	require.NoError(t, err, "%v: %s", args, output)
+	harness.MustRun(t, command)
 }
 
 func requireKey(t *testing.T, server *harness.Server, key string) {

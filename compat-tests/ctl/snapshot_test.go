@@ -20,15 +20,7 @@ func (c *Case) etcdutl(args ...string) string { c.Helper(); return c.tool("etcdu
 
 func (c *Case) tool(name string, args ...string) string {
 	c.Helper()
-	output, err := exec.CommandContext(c.T.Context(), harness.Binary(name), args...).Output()
-	if err != nil {
-		var exit *exec.ExitError
-		if errors.As(err, &exit) {
-			output = append(output, exit.Stderr...)
-		}
-		c.Fatalf("%s %v: %v\n%s", name, args, err, output)
-	}
-	return string(output)
+	return harness.Stdout(c, exec.Command(harness.Binary(name), args...))
 }
 
 // seedEveryBucket writes what shows in a snapshot: overwritten, deleted, compacted, large, leased.

@@ -55,7 +55,7 @@ func commonMemberList(t *testing.T, members []*harness.Server) (list string) {
 }
 
 func TestStaleMemberRowsDoNotAffectMigrationOrRollback(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd3516}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd3516}, func(t *testing.T, kind harness.Kind) {
 		members := staleCluster(t, "--snapshot-count=3").Members
 		want := commonMemberList(t, members)
 		for _, s := range members {
@@ -82,7 +82,7 @@ func TestStaleMemberRowsDoNotAffectMigrationOrRollback(t *testing.T) {
 }
 
 func TestNewMemberIgnoresStaleMemberRowsInSnapshot(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd3516}, func(t *testing.T, _ harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd3516}, func(t *testing.T, _ harness.Kind) {
 		cluster := staleCluster(t, "--snapshot-count=3")
 		// After a restart, etcd has no entries before its last snapshot.
 		for _, s := range cluster.Members {
@@ -98,7 +98,7 @@ func TestNewMemberIgnoresStaleMemberRowsInSnapshot(t *testing.T) {
 
 // After the update, that release lists the learner as a voter, and so accepts a second one.
 func TestConversionDoesNotPromoteLearnerWithUpdatedPeerURLs(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd3516}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd3516}, func(t *testing.T, kind harness.Kind) {
 		for _, count := range []string{"1", "1000"} {
 			src := sourceOf(t, kind, "--snapshot-count="+count, "--strict-reconfig-check=false")
 			for range 2 {
@@ -116,7 +116,7 @@ func TestConversionDoesNotPromoteLearnerWithUpdatedPeerURLs(t *testing.T) {
 
 // The removal of the other member has the index and the term of a write that was never committed.
 func TestEntriesOverwrittenByForceNewClusterAreIgnored(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd3516}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd3516}, func(t *testing.T, kind harness.Kind) {
 		src, snapshot := sourceOf(t, kind, "--election-timeout=5000"), filepath.Join(t.TempDir(), "snapshot")
 		src.Put("a", "1")
 		src.Must("snapshot", "save", snapshot)

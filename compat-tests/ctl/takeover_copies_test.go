@@ -6,7 +6,6 @@ import (
 	"encoding/binary"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -75,10 +74,7 @@ func sameFromCopies(t *testing.T, data string) {
 	t.Helper()
 	var said [2][]string
 	for round, kind := range []harness.Kind{harness.Etcd, harness.Etched} {
-		mine := filepath.Join(t.TempDir(), "data")
-		if output, err := exec.Command("cp", "-a", "--sparse=always", data, mine).CombinedOutput(); err != nil {
-			t.Fatalf("%v\n%s", err, output)
-		}
+		mine := copied(t, data)
 		server := harness.Start(t, kind, "--data-dir", mine, "--bcrypt-cost", "4")
 		server.DataDir = mine
 		said[round] = everything(t, server)

@@ -2,9 +2,6 @@ package ctl
 
 import (
 	"bytes"
-	"fmt"
-	"os"
-	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -14,19 +11,6 @@ import (
 )
 
 // etcd keeps its log up to the last snapshot of raft's, and that can be gigabytes beside a small database.
-
-// peakMiB is the most memory that a server has had.
-func peakMiB(t *testing.T, server *harness.Server) int {
-	t.Helper()
-	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", server.Pid()))
-	require.NoError(t, err)
-	var kib int
-	_, after, _ := strings.Cut(string(status), "VmHWM:")
-	if _, err := fmt.Sscan(after, &kib); err != nil {
-		t.Fatal(err)
-	}
-	return kib >> 10
-}
 
 //test:long
 func TestALogFarLargerThanItsDatabaseTakesNoMemoryOfWhoTakesItOver(t *testing.T) {
@@ -49,7 +33,7 @@ func TestALogFarLargerThanItsDatabaseTakesNoMemoryOfWhoTakesItOver(t *testing.T)
 	require.NoError(t, err)
 	from.Server.Kill()
 	served := harness.Start(t, harness.Etched, "--data-dir", from.Server.DataDir)
-	if peak := peakMiB(t, served); peak > largest {
+	if peak := int(harness.MemoryBytes(t, served.Pid(), "VmHWM") >> 20); peak > largest {
 		t.Errorf("%d MiB of memory for a log of %d", peak, writes)
 	}
 	after, err := pb.NewMaintenanceClient(served.Dial(t)).HashKV(t.Context(), &pb.HashKVRequest{})

@@ -22,10 +22,7 @@ import (
 // etcd is a case on a real etcd of its own.
 func (c *Case) etcd(flags ...string) *Case {
 	c.Helper()
-	server := harness.Start(c.T, harness.Etcd, append([]string{"--bcrypt-cost", "4"}, flags...)...)
-	conn := server.Dial(c.T)
-	return &Case{Case: &harness.Case{T: c.T, Server: server, Conn: conn, KV: pb.NewKVClient(conn), Lease: pb.NewLeaseClient(conn),
-		Maintenance: pb.NewMaintenanceClient(conn), Cluster: pb.NewClusterClient(conn)}}
+	return sourceOf(c.T, harness.Etcd, flags...)
 }
 
 // filled has something in every bucket, users and an alarm among it; several revisions are compacted.
@@ -176,18 +173,18 @@ func TestWhatEtcdAcknowledgedBeforeAKillIsThere(t *testing.T) {
 	})
 }
 
+// etchedOn is the command for a start that ends before any client connects.
+func etchedOn(data string) *exec.Cmd {
+	return exec.Command(harness.Binary("etched"), "--data-dir", data, "--listen-client-urls", "http://127.0.0.1:0",
+		"--advertise-client-urls", "http://127.0.0.1:0", "--listen-peer-urls", "http://127.0.0.1:0")
+}
+
 // refusal is what etched says when it does not start on a directory.
 func refusal(t *testing.T, data string) string {
 	t.Helper()
-	command := exec.CommandContext(t.Context(), harness.Binary("etched"), "--data-dir", data,
-		"--listen-client-urls", "http://127.0.0.1:0", "--advertise-client-urls", "http://127.0.0.1:0",
-		"--listen-peer-urls", "http://127.0.0.1:0")
-	var output bytes.Buffer
-	command.Stdout, command.Stderr = &output, &output
-	if command.Run(); command.ProcessState.ExitCode() != 1 {
-		t.Fatalf("%v\n%s", command.ProcessState, output.String())
-	}
-	lines := strings.Split(strings.TrimSpace(output.String()), "\n")
+	stdout, stderr, code := harness.Execute(t, etchedOn(data))
+	require.Equal(t, 1, code, stdout+stderr)
+	lines := strings.Split(strings.TrimSpace(stdout+stderr), "\n")
 	return lines[len(lines)-1]
 }
 

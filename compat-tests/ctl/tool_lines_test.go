@@ -109,18 +109,15 @@ func runToolLine(t *testing.T, snapshot []byte, kind harness.Kind, line cmdline.
 	command := exec.CommandContext(t.Context(), harness.Binary(string(kind)+"utl"), line.Args...)
 	command.Dir = dir
 	command.Env = append([]string{"TMPDIR=" + dir}, line.Env...)
-	var stderr bytes.Buffer
-	command.Stderr = &stderr
-	stdout, err := command.Output()
-	require.NotNil(t, command.ProcessState, "%v", err)
-	outcome := lineOutcome{code: command.ProcessState.ExitCode(), output: string(stdout) + stderr.String()}
+	stdout, stderr, code := harness.Execute(t, command)
+	outcome := lineOutcome{code: code, output: stdout + stderr}
 	if outcome.code != 0 || strings.Contains(outcome.output, "Usage:\n") {
 		return outcome
 	}
 	after, err := os.ReadFile(database)
 	require.NoError(t, err)
 	require.NoError(t, os.RemoveAll(filepath.Join(dir, "d")))
-	text, _, _ := strings.Cut(strings.ReplaceAll(string(stdout), "etchedutl", "etcdutl"), "etched version")
+	text, _, _ := strings.Cut(strings.ReplaceAll(stdout, "etchedutl", "etcdutl"), "etched version")
 	if strings.HasPrefix(text, "# bash completion") {
 		text = "a script for bash"
 	}

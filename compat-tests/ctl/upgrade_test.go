@@ -43,9 +43,7 @@ func TestDirectoriesOfEarlierReleasesOpenInThisOne(t *testing.T) {
 		t.Run(release.file, func(t *testing.T) {
 			t.Parallel()
 			dir := t.TempDir()
-			if output, err := exec.Command("tar", "-xzf", filepath.Join("testdata", release.file), "-C", dir).CombinedOutput(); err != nil {
-				t.Fatalf("%v\n%s", err, output)
-			}
+			harness.RunProgram(t, "tar", "-xzf", filepath.Join("testdata", release.file), "-C", dir)
 			served := harness.Start(t, harness.Etched, "--data-dir", filepath.Join(dir, "fix"))
 			require.Equal(t, strings.Contains(release.file, "index"), len(served.Lines("read the saved key index")) > 0)
 			conn := served.Dial(t)

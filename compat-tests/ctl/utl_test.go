@@ -1,7 +1,6 @@
 package ctl
 
 import (
-	"bytes"
 	"maps"
 	"os"
 	"os/exec"
@@ -24,11 +23,8 @@ func (c *Case) own() string { return string(c.Server.Kind) + "utl" }
 // utl runs that tool to its end and records exit code, standard output and standard error.
 func (c *Case) utl(step string, args ...string) {
 	c.Helper()
-	command := exec.CommandContext(c.T.Context(), harness.Binary(c.own()), args...)
-	var stdout, stderr bytes.Buffer
-	command.Stdout, command.Stderr = &stdout, &stderr
-	_ = command.Run()
-	text := stdout.String() + "stderr:\n" + stderr.String()
+	stdout, stderr, code := harness.Execute(c, exec.Command(harness.Binary(c.own()), args...))
+	text := stdout + "stderr:\n" + stderr
 	text = regexp.MustCompile(`(?m)^.*\tinfo\t.*\n|^info\t.*\n`).ReplaceAllString(text, "")
 	text = strings.ReplaceAll(text, "etchedutl", "etcdutl")
 	// The help of etchedutl has a description before the usage, and examples after it.
@@ -36,7 +32,7 @@ func (c *Case) utl(step string, args ...string) {
 		text = regexp.MustCompile(`(?s)^.*?\n\n(Usage:\n.*\n)\nExamples:\n(  [^\n]*\n)+`).ReplaceAllString(text, "$1")
 	}
 	text = harness.WithoutDescriptions(text)
-	c.Notef(step, "%s\nexit code %d", text, command.ProcessState.ExitCode())
+	c.Notef(step, "%s\nexit code %d", text, code)
 }
 
 // snapshotOf is one of a real etcd of this kind with something in every bucket that shows.

@@ -27,19 +27,6 @@ const (
 	asRoot = "--user=root:secret"
 )
 
-func eachRelease(t *testing.T, kinds []harness.Kind, body func(t *testing.T, kind harness.Kind)) {
-	t.Helper()
-	t.Parallel()
-	harness.NeedsEtched(t)
-	for _, kind := range kinds {
-		t.Run(string(kind), func(t *testing.T) {
-			t.Parallel()
-			needs(t, kind)
-			body(t, kind)
-		})
-	}
-}
-
 func etchedutlOutput(t *testing.T, args ...string) string {
 	t.Helper()
 	stdout, stderr, code := execute(t, "etchedutl", args...)
@@ -166,7 +153,7 @@ func switchToEtched(t *testing.T, members []*harness.Server) {
 }
 
 func TestRollingMigrationAndRollbackWorkWithHeldVersion(t *testing.T) {
-	eachRelease(t, older, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, older, func(t *testing.T, kind harness.Kind) {
 		members := oldCluster(t, kind, "--experimental-initial-corrupt-check=true")
 		// One member holds the version for all, although it does not lead.
 		members[0].SetEnv("ETCHED_FEATURE_GATES=HoldClusterVersion=true,AvoidLeadership=true")
@@ -201,7 +188,7 @@ func TestRollingMigrationAndRollbackWorkWithHeldVersion(t *testing.T) {
 
 func TestEtcd35AndEtchedSendEachOtherSnapshots(t *testing.T) {
 	needs(t, etcd35)
-	eachRelease(t, []harness.Kind{etcd35, harness.Etched}, func(t *testing.T, sender harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd35, harness.Etched}, func(t *testing.T, sender harness.Kind) {
 		receiver := map[harness.Kind]harness.Kind{etcd35: harness.Etched, harness.Etched: etcd35}[sender]
 		members := harness.StartCluster(t, []harness.Kind{sender, sender, receiver}, "--bcrypt-cost=4", "--snapshot-count=5",
 			"--experimental-snapshot-catchup-entries=1").Members
@@ -227,7 +214,7 @@ func TestEtcd35AndEtchedSendEachOtherSnapshots(t *testing.T) {
 }
 
 func TestRollbackWithoutHeldVersionWorksWithAllMembersStopped(t *testing.T) {
-	eachRelease(t, older, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, older, func(t *testing.T, kind harness.Kind) {
 		members := oldCluster(t, kind)
 		switchToEtched(t, members)
 		awaitClusterVersion(t, members, "etcd-3.7")
@@ -254,7 +241,7 @@ func TestRollbackWithoutHeldVersionWorksWithAllMembersStopped(t *testing.T) {
 }
 
 func TestEtcd34MigrationRequiresAllMembersStopped(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd34}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd34}, func(t *testing.T, kind harness.Kind) {
 		members := oldCluster(t, kind, "--logger=capnslog", "--enable-v2=false")
 		want, first := storedState(t, members[0]), members[0]
 		first.Stop(t)
@@ -277,7 +264,7 @@ func TestEtcd34MigrationRequiresAllMembersStopped(t *testing.T) {
 }
 
 func TestMigrationFromEtcd34KeepsNewestMembersAndLeases(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd34}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd34}, func(t *testing.T, kind harness.Kind) {
 		for keys := range 2 {
 			src := sourceOf(t, kind)
 			awaitClusterVersion(t, []*harness.Server{src.Server}, kind)
@@ -295,7 +282,7 @@ func TestMigrationFromEtcd34KeepsNewestMembersAndLeases(t *testing.T) {
 }
 
 func TestOlderEtcdDataRoundTripsViaCopySnapshotAndBackup(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd34, etcd35, etcd36}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd34, etcd35, etcd36}, func(t *testing.T, kind harness.Kind) {
 		src, folder := securedSource(t, kind), t.TempDir()
 		populate(src)
 		// A backup has no leases without keys.
@@ -323,7 +310,7 @@ func TestOlderEtcdDataRoundTripsViaCopySnapshotAndBackup(t *testing.T) {
 }
 
 func TestV2KeysAreDroppedOnlyWithConsent(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd34, etcd35}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd34, etcd35}, func(t *testing.T, kind harness.Kind) {
 		// The key is in the log, or in a file of a snapshot.
 		for _, count := range []string{"1000", "2"} {
 			src := sourceOf(t, kind, "--enable-v2", "--snapshot-count", count)
@@ -370,7 +357,7 @@ func TestObsoleteMlockVariableDoesNotPreventStart(t *testing.T) {
 
 // Bitnami's chart has JWT by default, and ours has simple tokens.
 func TestLoginAtJWTMemberCreatesNoSimpleToken(t *testing.T) {
-	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
+	harness.EachKind(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
 		key := filepath.Join(t.TempDir(), "key")
 		require.NoError(t, os.WriteFile(key, []byte("a secret"), 0o600))
 		cluster := harness.PrepareCluster(t, []harness.Kind{kind, harness.Etched}, "--bcrypt-cost=4", "--election-timeout=4000")

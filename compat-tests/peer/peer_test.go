@@ -3,8 +3,6 @@
 package peer
 
 import (
-	"bufio"
-	"bytes"
 	"context"
 	"crypto/sha1"
 	"encoding/binary"
@@ -14,14 +12,12 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
-	"syscall"
 	"testing"
 
-	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	. "etched.local/compat-tests/support/harness"
+	"etched.local/compat-tests/support/process"
 )
 
 const token = "etcd-cluster"
@@ -44,10 +40,7 @@ func digest(bytes []byte) uint64 {
 }
 
 // voter is a running member of ours and what it wrote.
-type voter struct {
-	mu   sync.Mutex
-	said bytes.Buffer
-}
+type voter struct{ log *process.Log }
 
 // startVoter starts a member with the first of these peer addresses, in a cluster of all.
 func startVoter(t *testing.T, addresses ...string) *voter {
@@ -59,41 +52,13 @@ func startVoter(t *testing.T, addresses ...string) *voter {
 		ids = append(ids, memberID("http://"+address))
 		peers = append(peers, fmt.Sprintf("%x=http://%s", ids[len(ids)-1], address))
 	}
-	v := &voter{}
 	own := []string{addresses[0], fmt.Sprintf("%x", ids[0]), fmt.Sprintf("%x", clusterID(slices.Clone(ids)...))}
-	command := exec.Command(path, append(own, peers[1:]...)...)
-	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	output, err := command.StdoutPipe()
-	require.NoError(t, err)
-	command.Stderr = command.Stdout
-	require.NoError(t, command.Start())
-	t.Cleanup(func() {
-		_ = command.Process.Kill()
-		_ = command.Wait()
-		if t.Failed() {
-			t.Logf("the voter said:\n%s", v.text())
-		}
-	})
-	go func() {
-		lines := bufio.NewScanner(output)
-		for lines.Scan() {
-			v.mu.Lock()
-			v.said.WriteString(lines.Text() + "\n")
-			v.mu.Unlock()
-		}
-	}()
-	return v
-}
-
-func (v *voter) text() string {
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	return v.said.String()
+	return &voter{Background(t, exec.Command(path, append(own, peers[1:]...)...)).Log()}
 }
 
 // heard is whether a message of this kind came.
 func (v *voter) heard(kind string) bool {
-	return slices.ContainsFunc(strings.Split(v.text(), "\n"), func(line string) bool { return strings.HasPrefix(line+" ", kind+" ") })
+	return slices.ContainsFunc(v.log.Lines(), func(line string) bool { return strings.HasPrefix(line+" ", kind+" ") })
 }
 
 // startEtcd starts that of these members, whose peer addresses are given.
@@ -127,7 +92,7 @@ func TestEtcdAndOurTransportAreACluster(t *testing.T) {
 		for _, kind := range []string{"MsgPreVote", "MsgVote", "MsgApp", "MsgHeartbeat"} {
 			Eventually(t, kind, func() bool { return v.heard(kind) })
 		}
-		if strings.Contains(v.text(), "unreachable") {
+		if strings.Contains(v.log.String(), "unreachable") {
 			t.Error("etcd was lost in between")
 		}
 		// The other way round: what etcd's clients want goes to our member, and comes back as appends.

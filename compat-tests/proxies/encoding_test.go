@@ -34,7 +34,7 @@ func TestProxyStripsEmptyRangeEnd(t *testing.T) {
 	sizes := make(requestSizes, 8)
 	server := grpc.NewServer(grpc.StatsHandler(sizes))
 	pb.RegisterKVServer(server, &member{})
-	kv := pb.NewKVClient(dial(t, StartProxy(t, Etched, "grpc-proxy", "--endpoints="+serve(t, server)).Address))
+	kv := pb.NewKVClient(DialAddress(t, StartProxy(t, Etched, "grpc-proxy", "--endpoints="+ServeGRPC(t, server)).Address))
 	read := &pb.RangeRequest{Key: []byte("a")}
 	txn := &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: read}}}}
 	readSize, txnSize := proto.Size(read), proto.Size(txn)

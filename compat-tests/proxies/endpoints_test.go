@@ -15,13 +15,7 @@ import (
 )
 
 func connectTLS(t *testing.T, endpoint string, config *tls.Config) *clientv3.Client {
-	t.Helper()
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, DialTimeout: Deadline, TLS: config})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { client.Close() })
-	return client
+	return NewClient(t, clientv3.Config{Endpoints: []string{endpoint}, TLS: config})
 }
 
 func TestProxiesFindTheirEndpointsByDNS(t *testing.T) {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"net/http"
 	"slices"
 	"strings"
 	"testing"
@@ -42,16 +41,7 @@ func startSettled(t *testing.T, kind Kind) *Server {
 
 func get(t *testing.T, address, path string) (int, string) {
 	t.Helper()
-	answer, err := http.Get("http://" + address + path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer answer.Body.Close()
-	body, err := io.ReadAll(answer.Body)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return answer.StatusCode, string(body)
+	return HTTPGet(t, "http://"+address+path)
 }
 
 func put(t *testing.T, client *clientv3.Client, key, value string) int64 {
@@ -98,13 +88,8 @@ func TestAProxyWithoutACacheRefusesItsFlag(t *testing.T) {
 func TestACompressedCallGoesThroughAProxy(t *testing.T) {
 	each(t, func(t *testing.T, kind Kind) {
 		proxy := before(t, Start(t, kind))
-		client, err := clientv3.New(clientv3.Config{
-			Endpoints: []string{proxy.Address}, DialTimeout: Deadline,
-			DialOptions: []grpc.DialOption{grpc.WithDefaultCallOptions(grpc.UseCompressor("gzip"))},
-		})
-		if err != nil {
-			t.Fatal(err)
-		}
+		client := NewClient(t, clientv3.Config{Endpoints: []string{proxy.Address},
+			DialOptions: []grpc.DialOption{grpc.WithDefaultCallOptions(grpc.UseCompressor("gzip"))}})
 		defer client.Close()
 		events := client.Watch(t.Context(), "k")
 		put(t, client, "k", strings.Repeat("v", 10_000))
@@ -264,12 +249,7 @@ func TestTheRightsOfAUserGoThroughAProxy(t *testing.T) {
 			}
 		}
 		proxy := before(t, server)
-		user, err := clientv3.New(clientv3.Config{Endpoints: []string{proxy.Address}, Username: "u", Password: "p",
-			DialTimeout: Deadline})
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer user.Close()
+		user := ClientAs(t, "u", "p", proxy.Address)
 		put(t, user, "a", "v")
 		if _, err := user.Put(soon(t), "c", "v"); err != rpctypes.ErrPermissionDenied {
 			t.Errorf("a key without rights: %v", err)
@@ -332,7 +312,7 @@ func TestALoopOfProxiesIsReported(t *testing.T) {
 	if !strings.Contains(fmt.Sprint(err), text) {
 		t.Error(err)
 	}
-	renewals, err := pb.NewLeaseClient(dial(t, two.Address)).LeaseKeepAlive(ctx)
+	renewals, err := pb.NewLeaseClient(DialAddress(t, two.Address)).LeaseKeepAlive(ctx)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -53,7 +53,7 @@ func messagesIn(t *testing.T, log string) []string {
 func TestAProxyLogsMessagesWhenAskedTo(t *testing.T) {
 	etcd, etched := EachAlone(t, func(t *testing.T, kind Kind) string {
 		proxy := before(t, startSettled(t, kind), "--experimental-enable-grpc-logging", "--debug")
-		connection, ctx := dial(t, proxy.Address), soon(t)
+		connection, ctx := DialAddress(t, proxy.Address), soon(t)
 		must := func(_ any, err error) {
 			t.Helper()
 			if err != nil {
@@ -108,7 +108,7 @@ func TestAProxyLogsNoPasswords(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	proxy := before(t, Start(t, Etched), "--experimental-enable-grpc-logging")
-	auth, ctx := pb.NewAuthClient(dial(t, proxy.Address)), soon(t)
+	auth, ctx := pb.NewAuthClient(DialAddress(t, proxy.Address)), soon(t)
 	if _, err := auth.UserAdd(ctx, &pb.AuthUserAddRequest{Name: "u", Password: "secret"}); err != nil {
 		t.Fatal(err)
 	}

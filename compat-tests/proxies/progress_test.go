@@ -24,7 +24,7 @@ func TestProgressIsTrueForEachWatcher(t *testing.T) {
 	first := put(t, writer, "k0", "v")
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	stream, err := pb.NewWatchClient(dial(t, proxy.Address)).Watch(ctx)
+	stream, err := pb.NewWatchClient(DialAddress(t, proxy.Address)).Watch(ctx)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -20,11 +20,10 @@ type Proxy struct {
 	Address string
 
 	run *process.Process
-	log process.Log
 }
 
 // Log is everything that the proxy wrote.
-func (p *Proxy) Log() string { return p.log.String() }
+func (p *Proxy) Log() string { return p.run.Log().String() }
 
 // Stop sends SIGTERM, and waits until the proxy has exited.
 func (p *Proxy) Stop() {
@@ -50,16 +49,7 @@ func StartProxyAt(t *testing.T, address string, kind Kind, name string, flags ..
 	arguments = append(arguments, flags...)
 	command := exec.Command(Binary(string(kind)), arguments...)
 	command.Dir = t.TempDir()
-	var err error
-	if p.run, err = process.Start(command, &p.log); err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		if t.Failed() {
-			t.Logf("the log of the %s of %s:\n%s", name, kind, p.Log())
-		}
-		p.run.Kill()
-	})
+	p.run = Background(t, command)
 	Eventually(t, "the proxy listens", func() bool {
 		connection, err := net.DialTimeout("tcp", p.Address, time.Second)
 		if err == nil {

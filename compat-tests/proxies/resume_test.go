@@ -83,12 +83,12 @@ func TestIdleWatchResumesAtProgressRevisionExceptOnOlderEtcd(t *testing.T) {
 				server, mock := grpc.NewServer(), &failingMember{older: older}
 				pb.RegisterWatchServer(server, mock)
 				healthpb.RegisterHealthServer(server, failingHealth{noLeader: &mock.noLeader})
-				endpoints = append(endpoints, serve(t, server))
+				endpoints = append(endpoints, ServeGRPC(t, server))
 			}
 			proxy := StartProxy(t, Etched, "grpc-proxy", "--endpoints="+strings.Join(endpoints, ","))
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
-			stream, err := pb.NewWatchClient(dial(t, proxy.Address)).Watch(ctx)
+			stream, err := pb.NewWatchClient(DialAddress(t, proxy.Address)).Watch(ctx)
 			require.NoError(t, err)
 			create := &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("k")}}
 			require.NoError(t, stream.Send(&pb.WatchRequest{RequestUnion: create}))
@@ -124,12 +124,12 @@ func TestWatchFailsOverFromEndpointReplacedByAutoSync(t *testing.T) {
 		pb.RegisterWatchServer(server, mock)
 		pb.RegisterClusterServer(server, members)
 		healthpb.RegisterHealthServer(server, failingHealth{noLeader: &mock.noLeader})
-		urls = append(urls, "http://"+serve(t, server))
+		urls = append(urls, "http://"+ServeGRPC(t, server))
 	}
 	proxy := StartProxy(t, Etched, "grpc-proxy", "--endpoints-auto-sync-interval=100ms", "--endpoints="+strings.TrimPrefix(urls[0], "http://"))
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	stream, err := pb.NewWatchClient(dial(t, proxy.Address)).Watch(ctx)
+	stream, err := pb.NewWatchClient(DialAddress(t, proxy.Address)).Watch(ctx)
 	require.NoError(t, err)
 	create := &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("k")}}
 	require.NoError(t, stream.Send(&pb.WatchRequest{RequestUnion: create}))

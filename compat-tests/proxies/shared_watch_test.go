@@ -80,12 +80,7 @@ func TestSharedWatchEndsForUserWhoLosesPermission(t *testing.T) {
 		must(setup.UserGrantRole(soon(t), name, "root"))
 	}
 	must(setup.AuthEnable(soon(t)))
-	login := func(name string) *clientv3.Client {
-		client, err := clientv3.New(clientv3.Config{Endpoints: []string{proxy.Address}, Username: name, Password: "p", DialTimeout: Deadline})
-		require.NoError(t, err)
-		t.Cleanup(func() { client.Close() })
-		return client
-	}
+	login := func(name string) *clientv3.Client { return ClientAs(t, name, "p", proxy.Address) }
 	// The clients of one user share a watch, although each has its own token.
 	var watches []clientv3.WatchChan
 	root := login("root")

@@ -13,7 +13,6 @@ import (
 	"math/rand"
 	"net"
 	"os"
-	"regexp"
 	"strconv"
 	"strings"
 	"sync"
@@ -225,13 +224,7 @@ func startPair(t *testing.T, kind Kind, env []string, flags ...string) (first *S
 
 // requireWithin checks the peak of a server's memory. The pages of its program do not count.
 func requireWithin(t *testing.T, server *Server, limit int) {
-	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", server.Pid()))
-	require.NoError(t, err)
-	mebibytes := func(name string) int {
-		value, err := strconv.Atoi(regexp.MustCompile(name + `:\s*(\d+)`).FindStringSubmatch(string(text))[1])
-		require.NoError(t, err)
-		return value >> 10
-	}
+	mebibytes := func(field string) int { return int(MemoryBytes(t, server.Pid(), field) >> 20) }
 	peak := mebibytes("VmHWM") - mebibytes("RssFile")
 	t.Logf("%d of %d MiB", peak, limit)
 	require.LessOrEqual(t, peak, limit)

@@ -44,24 +44,12 @@ func (*rotating) Watch(stream pb.Watch_WatchServer) error {
 	return nil
 }
 
-// serve runs a server until the test ends, and returns its address.
-func serve(t *testing.T, server *grpc.Server) string {
-	t.Helper()
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	go server.Serve(listener)
-	t.Cleanup(server.Stop)
-	return listener.Addr().String()
-}
-
 func TestCallsGoOnWhenAConnectionTakesNoMore(t *testing.T) {
 	t.Parallel()
 	server := grpc.NewServer(grpc.KeepaliveParams(keepalive.ServerParameters{MaxConnectionAge: time.Second}))
 	pb.RegisterKVServer(server, &rotating{})
 	pb.RegisterWatchServer(server, &rotating{})
-	proxy := StartProxy(t, Etched, "grpc-proxy", "--endpoints="+serve(t, server))
+	proxy := StartProxy(t, Etched, "grpc-proxy", "--endpoints="+ServeGRPC(t, server))
 	client := connect(t, proxy.Address)
 	// It keeps the first connection open.
 	events := client.Watch(t.Context(), "k", clientv3.WithCreatedNotify())
@@ -102,7 +90,7 @@ func TestOrderedReadsLeaveOutAMemberThatIsBehind(t *testing.T) {
 	for _, revision := range []int64{5, 10} {
 		server := grpc.NewServer()
 		pb.RegisterKVServer(server, &member{revision: revision})
-		endpoints = append(endpoints, serve(t, server))
+		endpoints = append(endpoints, ServeGRPC(t, server))
 	}
 	proxy := StartProxy(t, Etched, "grpc-proxy", "--experimental-serializable-ordering", "--endpoints="+strings.Join(endpoints, ","))
 	client := connect(t, proxy.Address)
@@ -119,7 +107,7 @@ func TestWatchesLeaveRoomForCallsWhereStreamsAreLimited(t *testing.T) {
 	server := Start(t, Etched, "--max-concurrent-streams=4")
 	proxy, ctx := before(t, server), soon(t)
 	for range 10 {
-		stream, err := pb.NewWatchClient(dial(t, proxy.Address)).Watch(ctx)
+		stream, err := pb.NewWatchClient(DialAddress(t, proxy.Address)).Watch(ctx)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -214,8 +202,8 @@ func TestARenewalIsNotAnsweredByAnEarlierOne(t *testing.T) {
 	t.Parallel()
 	server, mock := grpc.NewServer(), &slowLessor{}
 	pb.RegisterLeaseServer(server, mock)
-	proxy := StartProxy(t, Etched, "grpc-proxy", "--endpoints="+serve(t, server))
-	stream, err := pb.NewLeaseClient(dial(t, proxy.Address)).LeaseKeepAlive(soon(t))
+	proxy := StartProxy(t, Etched, "grpc-proxy", "--endpoints="+ServeGRPC(t, server))
+	stream, err := pb.NewLeaseClient(DialAddress(t, proxy.Address)).LeaseKeepAlive(soon(t))
 	require.NoError(t, err)
 	require.NoError(t, stream.Send(&pb.LeaseKeepAliveRequest{ID: 1}))
 	require.Eventually(t, mock.renewed.Load, time.Minute, time.Millisecond)

@@ -4,9 +4,7 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
-	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -14,36 +12,14 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 
 	. "etched.local/compat-tests/support/harness"
 )
 
-func dial(t *testing.T, address string) *grpc.ClientConn {
-	t.Helper()
-	connection, err := grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1<<30)))
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { connection.Close() })
-	return connection
-}
-
 // metric is the value of a metric without labels.
 func metric(t *testing.T, address, path, name string) int {
 	t.Helper()
-	_, text := get(t, address, path)
-	found := regexp.MustCompile(`(?m)^` + name + ` (\S+)$`).FindStringSubmatch(text)
-	if found == nil {
-		t.Fatalf("no metric %s", name)
-	}
-	value, err := strconv.ParseFloat(found[1], 64)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return int(value)
+	return int(Sample(t, Page(t, "http://"+address+path), name))
 }
 
 func TestWatchersOfOneRangeShareAWatch(t *testing.T) {
@@ -188,7 +164,7 @@ func TestAClientThatDoesNotReadGetsAllEventsLater(t *testing.T) {
 	const writes = 400
 	server := Start(t, Etched)
 	proxy := before(t, server)
-	connection := dial(t, proxy.Address)
+	connection := DialAddress(t, proxy.Address)
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	slow, err := pb.NewWatchClient(connection).Watch(ctx)
@@ -234,7 +210,7 @@ func TestTheNumberOfACancelledWatchIsFreeAtOnce(t *testing.T) {
 		"etcd":      Start(t, Etcd).Client,
 		"the proxy": before(t, Start(t, Etched)).Address,
 	} {
-		stream, err := pb.NewWatchClient(dial(t, address)).Watch(soon(t))
+		stream, err := pb.NewWatchClient(DialAddress(t, address)).Watch(soon(t))
 		if err != nil {
 			t.Fatal(err)
 		}
