@@ -34,15 +34,13 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"etched.local/compat-tests/support/process"
+	"etched.local/compat-tests/support/harness"
 )
 
 const (
@@ -107,17 +105,10 @@ type program struct {
 
 // startProgram returns the program, and the function that ends it.
 func startProgram(t *testing.T, built builtProgram) (*program, func()) {
-	cmd := inOwnSession(built.Command...)
-	var log process.Log
-	cmd.Stderr, cmd.SysProcAttr = &log, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	in, err := cmd.StdinPipe()
-	require.NoError(t, err)
-	out, err := cmd.StdoutPipe()
-	require.NoError(t, err)
-	require.NoError(t, cmd.Start())
-	p := &program{input: in, started: make(chan struct{})}
+	run, end := startDialogue(t, built.Name, inOwnSession(built.Command...))
+	p := &program{input: run.Input, started: make(chan struct{})}
 	go func() {
-		lines := bufio.NewScanner(out)
+		lines := bufio.NewScanner(run.Output)
 		lines.Scan()
 		close(p.started)
 		for lines.Scan() {
@@ -127,10 +118,7 @@ func startProgram(t *testing.T, built builtProgram) (*program, func()) {
 			}
 		}
 	}()
-	return p, func() {
-		_ = cmd.Process.Kill()
-		assert.EqualError(t, cmd.Wait(), "signal: killed", "%s has exited by itself:\n%s", built.Name, log.Tail(10))
-	}
+	return p, end
 }
 
 func (p *program) send(t *testing.T, fields ...string) {
@@ -259,7 +247,7 @@ func (ts *applicationSet) startPulse() {
 	var wg sync.WaitGroup
 	ts.c.t.Cleanup(wg.Wait)
 	wg.Go(func() {
-		for ctx := ts.c.t.Context(); pause(ctx, time.Second/pulsesPerSecond); {
+		for ctx := ts.c.t.Context(); harness.Sleep(ctx, time.Second/pulsesPerSecond); {
 			_ = retry(ctx, pulse)
 		}
 	})
@@ -364,7 +352,7 @@ func (ts *applicationSet) finish() fates {
 	})
 	c.lockstep.wait()
 	keys, log := ts.keys(), fmt.Sprintf("the fault of %s began at %v, and was over after %.1f s\n",
-		c.target.name, c.faultStart.UTC(), r.at.Sub(c.faultStart).Seconds())
+		c.target.Name, c.faultStart.UTC(), r.at.Sub(c.faultStart).Seconds())
 	ts.each(func(a *application, holding string) {
 		reports := a.history(holding)
 		f := reports.fate(holding, r)

@@ -259,7 +259,7 @@ func defragmentAll(c *cluster) {
 		return ignoreError(err, rpctypes.ErrCompacted)
 	})
 	for _, m := range c.members {
-		c.must(m.name+" is defragmented", func(ctx context.Context) error {
+		c.must(m.Name+" is defragmented", func(ctx context.Context) error {
 			_, err := m.admin.Defragment(ctx, m.endpoint())
 			return err
 		})
@@ -276,7 +276,7 @@ func rotateCertificates(c *cluster) {
 		require.NoError(c.t, err)
 		require.NoError(c.t, os.Rename(m.certificate.KeyFile, inUse.KeyFile))
 		require.NoError(c.t, os.Rename(m.certificate.CertFile, inUse.CertFile))
-		c.must(m.name+" shows its new certificate", func(ctx context.Context) error {
+		c.must(m.Name+" shows its new certificate", func(ctx context.Context) error {
 			connection, err := dialer.DialContext(ctx, "tcp", m.tlsEndpoint())
 			if err != nil {
 				return err
@@ -293,7 +293,7 @@ func rotateCertificates(c *cluster) {
 // outliveTokens returns when a token has expired that is younger than those of the applications. Each use extends a simple
 // token, so the test cannot poll for that.
 func outliveTokens(c *cluster, ttl time.Duration) {
-	client := newGatewayClient(c.t, c.target.clientURL, c.user)
+	client := newGatewayClient(c.t, c.target.ClientURL, c.user)
 	var token string
 	c.must("the test logs in", func(ctx context.Context) (err error) {
 		token, err = client.login(ctx)
