@@ -6,7 +6,6 @@
 //! cargo xtask bench    compare the performance of etched and etcd
 //! cargo xtask fuzz     fuzz the decoders with libFuzzer
 //! cargo xtask sim      simulate clusters with faults, for longer than the tests do
-//! cargo xtask mutants  check that the tests detect small mutations of the code
 //! cargo xtask bugs     check that the tests detect known bugs
 //! cargo xtask dist     build the archives, packages, images and wheel for a release
 //! cargo xtask site     build the manual as a website, and check its links
@@ -27,7 +26,6 @@ mod dist;
 mod etcd_version;
 mod files;
 mod fuzz;
-mod mutants;
 mod sim;
 mod site;
 mod test;
@@ -54,13 +52,12 @@ pub fn main() -> ExitCode {
         "dist" => dist::run(arguments),
         "etcd-version" => etcd_version::run(),
         "fuzz" => fuzz::run(arguments),
-        "mutants" => mutants::run(arguments),
         "sim" => sim::run(arguments),
         "site" => site::run(),
         "test" => test::run(arguments),
         "tidy" => tidy::run(),
         _ => Err(format!(
-            "unknown command {command:?}; the commands are test, compare, fuzz, sim, mutants, bugs, bench, dist, site, compat, tidy, etcd-version, codegen"
+            "unknown command {command:?}; the commands are test, compare, fuzz, sim, bugs, bench, dist, site, compat, tidy, etcd-version, codegen"
         )),
     };
     match outcome {
