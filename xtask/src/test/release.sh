@@ -5,7 +5,7 @@ git cat-file -e "$1^{commit}" || { echo "FAIL the release commit $1 is missing f
 # The sources are outside the workspace, so that cargo does not read its settings.
 sources=$(mktemp -d)
 trap 'rm -rf "$sources"' EXIT
-# All releases share one build directory. Cargo compares modification times, so tar must set them to the present.
+# Cargo compares modification times, so tar must set them to the present.
 git archive "$1" | tar -x -m -C "$sources"
 cd "$sources"
 CARGO_TARGET_DIR="$2/build" CARGO_BUILD_BUILD_DIR="$2/build" CARGO_INCREMENTAL=0 \

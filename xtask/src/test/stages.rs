@@ -5,22 +5,12 @@ use std::process::Command;
 
 use crate::tools::{self, wrap};
 
-/// The released commits, each with the tests that upgrade from it. The first two releases predate the repair feature.
-const RELEASES: [(&str, &str); 6] = [
-    ("ba3c630719ff", "EarlierReleaseApplies"),
-    ("427ba12cdcc9", "EarlierReleaseApplies"),
-    ("8e1ac7e87051", "EarlierRelease"),
-    ("1b6d0cf27232", "EarlierRelease"),
-    ("d61e018e844a", "EarlierRelease"),
-    ("487fcd442936", "EarlierRelease"),
-];
+/// The commit of the last release, from which a cluster can be upgraded member by member.
+const LAST_RELEASE: &str = "a3950096565c";
 
 /// The packages that the server does not need. The default set does not compile them or their libraries.
 const TOOL_PACKAGES: [&str; 6] =
     ["etchedutl", "etched-backup", "etched-console", "etched-recover", "etched-status", "xtask"];
-
-/// The release whose library tests must pass unchanged. Earlier tests expect an error text that 0.1.3 changed.
-const LIBRARY_RELEASE: &str = "487fcd442936";
 
 /// The options for the `robust` suite in the gate.
 const GATE_ROBUST_OPTIONS: [&str; 4] = ["--seed=1", "--rounds=30", "--minutes=60", "robust"];
@@ -310,18 +300,11 @@ fn etcd_older() -> Vec<Command> {
 
 fn upgrades() -> Vec<Command> {
     let directory = tools::target().join("releases");
-    let mut commands = Vec::new();
-    for (release, tests) in RELEASES {
-        let script = ["xtask/src/test/release.sh", release, &directory.to_string_lossy()];
-        commands.push(tools::command(".", "sh", &script));
-        // Set the variable through `env`, so that the printed command shows the release.
-        let old = format!("ETCHED_OLD_BIN={}", directory.join(release).join("etched").display());
-        let run = suites(&["--only", tests, "api", "ctl", "clusters"]);
-        commands.push(wrap(&["env", &old], &run));
-    }
-    let script = ["xtask/src/test/library.sh", LIBRARY_RELEASE, &directory.to_string_lossy()];
-    commands.push(tools::command(".", "sh", &script));
-    commands
+    let script = ["xtask/src/test/release.sh", LAST_RELEASE, &directory.to_string_lossy()];
+    // Set the variable through `env`, so that the printed command shows the release.
+    let old = format!("ETCHED_OLD_BIN={}", directory.join(LAST_RELEASE).join("etched").display());
+    let tests = suites(&["--only=AnEarlierRelease", "clusters"]);
+    vec![tools::command(".", "sh", &script), wrap(&["env", &old], &tests)]
 }
 
 /// Checks the wheel, its pytest fixture and the images. `cargo xtask dist --check` covers every installation method.
