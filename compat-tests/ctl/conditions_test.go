@@ -30,9 +30,9 @@ func definedConditions(t *testing.T) map[string]definedCondition {
 }
 
 // documentedFindings returns the heading above each ID.
-func documentedFindings(t *testing.T, root string) map[string]string {
+func documentedFindings(t *testing.T) map[string]string {
 	headings := map[string]string{}
-	for _, section := range strings.Split(fileText(t, root, "docs/STATUS.md"), "\n##") {
+	for _, section := range strings.Split(fileText(t, repositoryRoot, "docs/STATUS.md"), "\n##") {
 		if heading, body, _ := strings.Cut(section, "\n"); strings.Contains(body, "| ID | Cause |") {
 			for _, id := range submatches("(?m)^\\| `([a-z-]+)` \\|", body) {
 				headings[id] = heading
@@ -44,7 +44,7 @@ func documentedFindings(t *testing.T, root string) map[string]string {
 
 func TestEveryConditionHasRuleAndManualSection(t *testing.T) {
 	t.Parallel()
-	defined, documented := definedConditions(t), documentedFindings(t, repositoryRoot)
+	defined, documented := definedConditions(t), documentedFindings(t)
 	assert.Len(t, documented, len(defined))
 	var rules string
 	for _, module := range submatches(`(?m)^mod (\w+);`, fileText(t, repositoryRoot, "crates/status/src/rules/mod.rs")) {
@@ -61,7 +61,7 @@ func TestEveryConditionHasRuleAndManualSection(t *testing.T) {
 
 func warningsAndAlerts(t *testing.T) nameSet {
 	names := nameSet{}
-	for _, s := range sourceTexts(t, repositoryRoot) {
+	for _, s := range sourceTexts(t) {
 		if serverCrates.MatchString(s.file) && (s.level == "warn" || s.level == "error") {
 			if s.text == "{}" {
 				s.text = "any message of " + s.file

@@ -1,6 +1,6 @@
 package ctl
 
-// Extracts texts from the Rust sources. Most warnings and errors cannot be caused on demand, but all can be read.
+// Extracts texts from the Rust sources. Most warnings cannot be caused on demand, but all can be read.
 
 import (
 	"io/fs"
@@ -26,8 +26,6 @@ var (
 type sourceText struct {
 	// file is relative to the directory of the crates.
 	file, text string
-	// calls are the enclosing calls, as in "Err(Bootstrap(".
-	calls string
 	// level is set if the text is a log message.
 	level string
 }
@@ -47,9 +45,9 @@ func submatches(pattern, text string) (groups []string) {
 	return groups
 }
 
-func sourceTexts(t *testing.T, root string) (texts []sourceText) {
+func sourceTexts(t *testing.T) (texts []sourceText) {
 	t.Helper()
-	crates := filepath.Join(root, "crates")
+	crates := filepath.Join(repositoryRoot, "crates")
 	require.NoError(t, fs.WalkDir(os.DirFS(crates), ".", func(file string, _ fs.DirEntry, err error) error {
 		if strings.HasSuffix(file, ".rs") && strings.Contains(file, "/src/") && !strings.Contains(file, "tests") {
 			texts = append(texts, literals(file, rustTestModule.ReplaceAllString(fileText(t, crates, file), ""))...)
@@ -71,7 +69,7 @@ func literals(file, source string) (texts []sourceText) {
 				last[top] = len(texts)
 			}
 			text := rustPlaceholder.ReplaceAllString(rustLineBreak.ReplaceAllString(token[1:len(token)-1], ""), "{}")
-			texts = append(texts, sourceText{file: file, text: strings.TrimSpace(text), calls: strings.Join(calls, "")})
+			texts = append(texts, sourceText{file: file, text: strings.TrimSpace(text)})
 		case token == ")" && top >= 0:
 			if level, isLog := strings.CutSuffix(calls[top], "!("); isLog && last[top] >= 0 {
 				texts[last[top]].level = level
