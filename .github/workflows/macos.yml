@@ -28,10 +28,9 @@ jobs:
           python-version: "3.12"
       - run: cargo build --locked --package etched
       - name: Test the platform-specific code
-        run: |
+        run: >
           cargo test --locked --lib --package etched-wal --package etched-storage --package etched-tls
-          cargo test --locked --lib --package etched-api http::process
-          cargo test --locked --lib --package etched-server system
+          --package etched-exposition --package etched-system
       - name: Test the embedded server
         run: |
           cargo test --locked --doc --package etched-server

@@ -18,7 +18,7 @@ import (
 
 const (
 	etcd35 harness.Kind = "etcd-3.5"
-	// longMoves is set by the stage `etcd-older`.
+	// longMoves is set by the stage `versions`.
 	longMoves = "$ETCHED_LONG_MOVES"
 )
 

@@ -1,8 +1,7 @@
 //! Development commands for this project.
 //!
 //! ```text
-//! cargo xtask test     run the main tests, `all` tests, or the named stages
-//! cargo xtask compare  run suites or single tests from compat-tests against etcd and etched
+//! cargo xtask test     run the main tests, or the named stages, suites or tests
 //! cargo xtask bench    compare the performance of etched and etcd
 //! cargo xtask fuzz     fuzz the decoders with libFuzzer
 //! cargo xtask sim      simulate clusters with faults, for longer than the tests do
@@ -48,7 +47,6 @@ pub fn main() -> ExitCode {
         "bench" => bench::run(arguments),
         "bugs" => bugs::run(arguments, &test::gate_commands()),
         "compat" => compat::run(),
-        "compare" => test::compare(arguments),
         "dist" => dist::run(arguments),
         "etcd-version" => etcd_version::run(),
         "fuzz" => fuzz::run(arguments),
@@ -57,7 +55,7 @@ pub fn main() -> ExitCode {
         "test" => test::run(arguments),
         "tidy" => tidy::run(),
         _ => Err(format!(
-            "unknown command {command:?}; the commands are test, compare, fuzz, sim, bugs, bench, dist, site, compat, tidy, etcd-version, codegen"
+            "unknown command {command:?}; the commands are test, fuzz, sim, bugs, bench, dist, site, compat, tidy, etcd-version, codegen"
         )),
     };
     match outcome {

@@ -1,6 +1,6 @@
 //go:build load
 
-// The long run, `cargo xtask compare soak`: three members serve clients like those of Kubernetes, and a backup follows
+// The long run, `cargo xtask test soak`: three members serve clients like those of Kubernetes, and a backup follows
 // them, while faults and procedures take turns. All connections use TLS, and all clients are users. The backup and one
 // member are spared each fault until the time is over, so that their use of the machine can show a leak. Restores are
 // left out, because they discard acknowledged writes.

@@ -53,6 +53,11 @@ impl Tests {
     }
 }
 
+/// Whether the file defines a test with this name.
+pub(crate) fn has_test(file: &TextFile, name: &str) -> bool {
+    items(file).iter().any(|item| item.is_test && item.names[0] == name)
+}
+
 /// Returns each test in a file, with its source and the source of the items that it refers to. Items in other files are
 /// excluded, because many tests share them.
 fn tests_of(file: &TextFile, items: &[Item<'_>]) -> Vec<(String, String)> {

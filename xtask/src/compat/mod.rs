@@ -15,6 +15,8 @@ mod evidence;
 mod known;
 mod table;
 
+pub(crate) use evidence::has_test;
+
 use crate::files::{TextFile, tracked_files};
 use evidence::Tests;
 use table::Table;

@@ -1,17 +1,17 @@
-//! `cargo xtask test [--strict] [gate | all | STAGE...]`: runs stages one at a time, and prints the totals.
+//! `cargo xtask test`: runs stages, suites or single tests.
 //!
-//! A stage's totals are read from the output of its commands. A failure does not stop the run, unless the server does
-//! not compile. With `--strict`, a test whose prerequisites are missing fails instead of being skipped.
+//! Stages run one at a time, and their totals are read from the output of their commands. A failure does not stop the
+//! run, unless the server does not compile.
 
 mod failures;
 mod output;
 mod runner;
+mod selection;
 mod skips;
 mod stages;
 mod summary;
 mod tally;
 
-use std::process::Command;
 use std::time::Instant;
 
 use crate::tools;
@@ -20,24 +20,26 @@ use skips::Allowed;
 pub(crate) use stages::gate_commands;
 use stages::{Build, STAGES, Set, Stage};
 
-/// `cargo xtask compare`: makes a debug build, and passes the arguments to `compat-tests/run`. A `--server` argument
-/// selects a different build.
-pub(crate) fn compare(arguments: &[String]) -> Result<(), String> {
-    tools::require(&[&tools::GO, &tools::PYTHON])?;
-    let mut compare = Command::new(crate::root().join("compat-tests/run"));
-    if !arguments.iter().any(|arg| arg.starts_with("--server") || arg == "--help") {
-        Build::Debug.command().into_iter().try_for_each(tools::run)?;
-        compare.arg("--server").arg(Build::Debug.server());
-    }
-    compare.args(arguments);
-    tools::run(compare)
-}
+const USAGE: &str = "\
+usage: cargo xtask test [--strict] [gate | all | STAGE...]
+       cargo xtask test [--release] TEST...
+       cargo xtask test [--release] [OPTION...] SUITE...
 
-/// Runs the stages selected by the arguments.
+TEST is the name of a Rust, Go or Python test. With --strict, a test fails if its prerequisites are missing.";
+
+/// Runs what the arguments select.
 pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     let (strict, names): (Vec<&str>, Vec<&str>) =
         arguments.iter().map(String::as_str).partition(|arg| *arg == "--strict");
-    let selected = select(&names)?;
+    if names.contains(&"--help") {
+        println!("{USAGE}\nThe stages are {}. The options and suites follow.\n", stage_names());
+        return tools::run(stages::suites(&["--help"]));
+    }
+    let selected = match select(&names) {
+        Ok(selected) => selected,
+        Err(_) if strict.is_empty() => return selection::run(&names),
+        Err(unknown) => return Err(unknown),
+    };
     tools::require(&[&tools::CC, &tools::GIT, &tools::GO, &tools::PYTHON, &tools::UTIL_LINUX])?;
     output::open()?;
     println!("the full output is in {}", output::path().display());
@@ -93,9 +95,14 @@ fn run_jobs(jobs: Vec<Job>) -> Vec<Outcome> {
     outcomes
 }
 
+fn stage_names() -> String {
+    let beyond_default = STAGES.iter().filter(|stage| stage.set != Set::Default);
+    beyond_default.map(|stage| stage.name).collect::<Vec<_>>().join(", ")
+}
+
 fn select(names: &[&str]) -> Result<Vec<&'static Stage>, String> {
     let includes = |name: &str, stage: &Stage| match name {
-        "default" | "quick" => stage.set == Set::Default,
+        "default" => stage.set == Set::Default,
         "gate" => stage.set <= Set::Gate,
         "all" => stage.set <= Set::All,
         name => stage.name == name,
@@ -103,17 +110,15 @@ fn select(names: &[&str]) -> Result<Vec<&'static Stage>, String> {
     let names = if names.is_empty() { &["default"] } else { names };
     if let Some(name) = names.iter().find(|name| !STAGES.iter().any(|stage| includes(name, stage)))
     {
-        let beyond_default = STAGES.iter().filter(|stage| stage.set != Set::Default);
-        let known = beyond_default.map(|stage| stage.name).collect::<Vec<_>>().join(", ");
-        return Err(format!(
-            "unknown stage {name:?}; the stages are {known}, and the sets are default, gate and all"
-        ));
+        return Err(format!("unknown stage {name:?}; the stages are {}", stage_names()));
     }
     Ok(STAGES.iter().filter(|stage| names.iter().any(|name| includes(name, stage))).collect())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
     use super::*;
 
     fn selected(names: &[&str]) -> Vec<&'static str> {
@@ -130,7 +135,7 @@ mod tests {
 
     #[test]
     fn stage_name_selects_its_rows_once_and_unknown_name_is_rejected() {
-        assert_eq!(selected(&["kube", "rust", "kube"]), ["rust", "rust", "kube"]);
+        assert_eq!(selected(&["lint", "rust", "lint"]), ["rust", "rust", "lint"]);
         assert!(select(&["rust", "rost"]).is_err_and(|error| error.contains("rost")));
     }
 

@@ -106,8 +106,11 @@ impl Outcome {
         }
         // The runner for etcd's suite is exempt, because it does not print the names of skipped tests. That runner does
         // its own check, and fails on any case that is missing from its lists.
-        if !self.name.starts_with("common") && tally.totals().skipped > named_skips {
+        if self.name != "common" && tally.totals().skipped > named_skips {
             self.fail("a test was skipped, but its name was not printed");
+        }
+        if tally.selected_no_test() {
+            self.fail("the command selected no test");
         }
         tally.totals()
     }
@@ -212,6 +215,20 @@ mod tests {
         ] {
             let totals = run_command(shell(&format!("echo '{output}'")));
             assert_eq!(totals, Totals { passed: 0, failed, skipped: 1 }, "{output}");
+        }
+    }
+
+    #[test]
+    fn command_that_selects_no_test_fails() {
+        let cargo = "test result: ok. 0 passed; 0 failed; 0 ignored; 7 filtered out";
+        for (output, failed) in [
+            (cargo, 1),
+            ("ok  \tmodule\t0.1s [no tests to run]", 1),
+            ("0 passed, 0 failed", 1),
+            (&format!("{cargo}\ntest result: ok. 1 passed; 0 failed"), 0),
+            ("Finished", 0),
+        ] {
+            assert_eq!(run_command(shell(&format!("echo '{output}'"))).failed, failed, "{output}");
         }
     }
 

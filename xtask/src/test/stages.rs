@@ -53,29 +53,15 @@ pub(super) const STAGES: &[Stage] = &[
     stage("rust", Set::Default, Build::Nothing, server_rust),
     stage("compat", Set::Default, Build::Server, || vec![suites(&["core", "etcd3"])]),
     stage("rust", Set::Gate, Build::Nothing, other_rust),
-    stage("compat", Set::Gate, Build::Debug, compat),
+    stage("compat", Set::Gate, Build::Debug, || joined(&[compat, applications])),
     stage("crash", Set::Gate, Build::Debug, || crash(1)),
     stage("robust", Set::Gate, Build::Debug, robust),
-    stage("applications", Set::Gate, Build::Debug, applications),
-    stage("kube", Set::Gate, Build::Debug, || vec![suites(&["kube-apiserver"])]),
-    stage("console", Set::Gate, Build::Debug, || vec![suites(&["console"])]),
-    stage("fixtures", Set::Gate, Build::Debug, fixtures),
-    stage("lint", Set::Gate, Build::Nothing, lint),
-    stage("site", Set::Gate, Build::Nothing, site),
-    stage("publish", Set::Gate, Build::Nothing, publish),
-    stage("timed", Set::All, Build::Release, timed),
-    stage("operator", Set::All, Build::Release, || vec![suites(&["operator"])]),
-    stage("faults", Set::All, Build::Release, || vec![suites(&["faults"])]),
-    stage("common", Set::All, Build::Release, || common(&[])),
-    stage("common-tls", Set::All, Build::Release, || common(&["--tls=TLS"])),
-    stage("clients", Set::All, Build::Release, || vec![suites(&["clients"])]),
-    stage("etcd-newest", Set::All, Build::Release, etcd_newest),
-    stage("etcd-older", Set::All, Build::Release, etcd_older),
-    stage("kube-newest", Set::All, Build::Release, || vec![suites(&["kube"])]),
+    stage("lint", Set::Gate, Build::Nothing, || joined(&[lint, site, publish])),
+    stage("long", Set::All, Build::Release, long),
+    stage("common", Set::All, Build::Release, common),
+    stage("versions", Set::All, Build::Release, versions),
     stage("upgrades", Set::All, Build::Release, upgrades),
-    stage("dist", Set::All, Build::Release, dist),
-    stage("systems", Set::All, Build::Nothing, systems),
-    stage("macos-amd64", Set::All, Build::Nothing, macos_amd64),
+    stage("platforms", Set::All, Build::Release, || joined(&[dist, systems, macos_amd64])),
     stage("search", Set::Named, Build::Debug, search),
     stage("kube-suites", Set::Named, Build::Release, kube_suites),
     stage("machine", Set::Named, Build::Release, machine),
@@ -88,6 +74,10 @@ const fn stage(
     commands: fn() -> Vec<Command>,
 ) -> Stage {
     Stage { name, set, build, commands }
+}
+
+fn joined(parts: &[fn() -> Vec<Command>]) -> Vec<Command> {
+    parts.iter().flat_map(|part| part()).collect()
 }
 
 impl Build {
@@ -228,12 +218,12 @@ fn publish() -> Vec<Command> {
 }
 
 /// Builds a `compat-tests/run` command with the given suites and options.
-fn suites(arguments: &[&str]) -> Command {
+pub(super) fn suites(arguments: &[&str]) -> Command {
     tools::command("compat-tests", "./run", arguments)
 }
 
 /// Tests Go packages that need only our own binaries. `-v` prints each test, so that the tests can be counted.
-fn go_test(directory: &str, packages: &[&str]) -> Command {
+pub(super) fn go_test(directory: &str, packages: &[&str]) -> Command {
     let mut test = tools::command(directory, "go", &["test", "-v", "-count=1", "-p=1"]);
     test.args(packages);
     test
@@ -252,15 +242,16 @@ fn compat() -> Vec<Command> {
     ]
 }
 
-/// The cluster and proxy tests that make timing assertions.
-fn timed() -> Vec<Command> {
-    vec![suites(&["--timed=only", "clusters", "proxies"])]
+/// The suites that need the release build or much time.
+fn long() -> Vec<Command> {
+    let timed = suites(&["--timed=only", "clusters", "proxies"]);
+    vec![timed, suites(&["operator"]), suites(&["faults"]), suites(&["clients"])]
 }
 
-fn common(arguments: &[&str]) -> Vec<Command> {
-    let suite =
-        tools::command("compat-tests", "python3", &[&["long/common/run.py"], arguments].concat());
-    in_namespaces("etcd's suite", vec![suite])
+fn common() -> Vec<Command> {
+    let suite = |arguments: &[&str]| tools::command("compat-tests", "python3", arguments);
+    let run = "long/common/run.py";
+    in_namespaces("etcd's suite", vec![suite(&[run]), suite(&[run, "--tls=TLS"])])
 }
 
 fn crash(seed: u64) -> Vec<Command> {
@@ -273,29 +264,26 @@ fn robust() -> Vec<Command> {
     vec![suites(&GATE_ROBUST_OPTIONS), go_test("compat-tests", &["./robust", "./robust/promises"])]
 }
 
-/// The few fault scenarios with clients that need no compiler. The stage `faults` has all scenarios and clients.
+/// Other programs on top of the server. Of the fault scenarios, this has the few whose clients need no compiler.
 fn applications() -> Vec<Command> {
-    vec![suites(&["--only=ScriptsKeep|TestHolding", "faults"])]
+    vec![
+        suites(&["--only=ScriptsKeep|TestHolding", "faults"]),
+        suites(&["kube-apiserver"]),
+        suites(&["console"]),
+        tools::command(".", "python3", &["packaging/python/check.py", "--source"]),
+        go_test("packaging/go/etched", &["./..."]),
+    ]
 }
 
-/// Tests the fixtures that start a server: the pytest fixture, run from source, and the Go package.
-fn fixtures() -> Vec<Command> {
-    let python = tools::command(".", "python3", &["packaging/python/check.py", "--source"]);
-    vec![python, go_test("packaging/go/etched", &["./..."])]
-}
-
-fn etcd_newest() -> Vec<Command> {
-    vec![suites(&["--newest-etcd", "--only=Etcd38|NewerEtcd", "ctl", "clusters"])]
-}
-
-/// The long tests with etcd 3.5.
-fn etcd_older() -> Vec<Command> {
+/// The tests with etcd 3.8, the long tests with etcd 3.5, and the newest Kubernetes.
+fn versions() -> Vec<Command> {
+    let newest = suites(&["--newest-etcd", "--only=Etcd38|NewerEtcd", "ctl", "clusters"]);
     let mut migrations =
         suites(&["--only=Etcd35|MoveFromBitnami", "--rounds=8", "kube-apiserver", "operator"]);
     migrations.env("ETCHED_LONG_MOVES", "1");
     let mut faults = suites(&["--seed=1", "--rounds=25", "--minutes=60", "robust"]);
     faults.env("ETCHED_BESIDE_35", "1");
-    vec![migrations, faults]
+    vec![newest, migrations, faults, suites(&["kube"])]
 }
 
 fn upgrades() -> Vec<Command> {

@@ -27,10 +27,13 @@ pub(super) struct Tally {
     summary: Option<Totals>,
     /// The number of skips since cargo's last result line. Cargo counts a test that skips itself as passed.
     recent_skips: u64,
+    /// Whether cargo or Go has printed the result of a test program.
+    has_result: bool,
 }
 
 impl Tally {
     pub(super) fn line(&mut self, line: &str) {
+        self.has_result |= line.starts_with("test result:") || line.starts_with("ok  \t");
         if let Some(result) = line.strip_prefix("test result:") {
             let counts = result.split_once(". ").map_or(result, |(_, counts)| counts);
             let mut counts = counts_in(counts.split(';'), "ignored").unwrap_or_default();
@@ -51,6 +54,11 @@ impl Tally {
             let counts = counts.map_or(line, |(_, counts)| counts);
             self.summary = counts_in(counts.split(','), "skipped").or(self.summary);
         }
+    }
+
+    /// Whether the command was a test runner that found nothing to run.
+    pub(super) fn selected_no_test(&self) -> bool {
+        (self.has_result || self.summary.is_some()) && self.totals() == Totals::default()
     }
 
     pub(super) fn totals(&self) -> Totals {
