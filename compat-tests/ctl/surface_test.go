@@ -3,15 +3,12 @@ package ctl
 import (
 	"encoding/json"
 	"fmt"
-	"io"
 	"maps"
-	"net/http"
 	"os"
 	"os/exec"
 	"regexp"
 	"slices"
 	"strings"
-	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -116,12 +113,7 @@ func (s surface) invalidCommands() {
 }
 
 func (s surface) metrics(subject, url string) {
-	response, err := http.Get(url + "/metrics")
-	require.NoError(s.t, err)
-	defer response.Body.Close()
-	text, err := io.ReadAll(response.Body)
-	require.NoError(s.t, err)
-	for _, match := range metricType.FindAllStringSubmatch(string(text), -1) {
+	for _, match := range metricType.FindAllStringSubmatch(harness.Page(s.t, url+"/metrics"), -1) {
 		if !sporadic.MatchString(match[1]) {
 			s.names.add("metric", subject, match[1])
 		}
@@ -169,9 +161,7 @@ func (s surface) runningMember() {
 	harness.Call(src.Case, src.Maintenance.Alarm, &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 1, Alarm: pb.AlarmType_CORRUPT})
 	s.statusFields("", s.status("an alarm", url, "alarm-corrupt"))
 	// The metrics of health checks appear with the first check.
-	response, err := http.Get(url + "/livez")
-	require.NoError(s.t, err)
-	response.Body.Close()
+	harness.HTTPGet(s.t, url+"/livez")
 	s.metrics("server", url)
 	src.Server.Stop(s.t)
 	s.status("nothing answers", url, `"health"`)
@@ -206,8 +196,7 @@ func (s surface) proxyMetrics(src *Case) {
 	address := harness.FreePort(s.t)
 	command := exec.Command(harness.Binary("etched"), "grpc-proxy", "start", "--endpoints", src.Server.Client, "--listen-addr", address,
 		"--advertise-client-url", address, "--data-dir", s.t.TempDir())
-	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	follow(s.t, command)
+	harness.Background(s.t, command)
 	harness.Within(s.t, patience, "a write through the proxy", func() bool {
 		_, _, code := execute(s.t, "etcdctl", "--endpoints", address, "put", "a", "1")
 		return code == 0

@@ -12,8 +12,6 @@ import (
 	"etched.local/compat-tests/support/process"
 )
 
-// The unit of the times in /proc/PID/stat; Linux fixes it for users.
-
 // part is one measured stretch of a command.
 type part struct {
 	Name       string `json:"name"`
