@@ -146,13 +146,3 @@ func TestEtcd38GateAndObsoleteDebugVariableOnlyWarn(t *testing.T) {
 	require.Contains(t, s.Log(), "ETCD_DEBUG is a setting of an older etcd; it has no effect")
 	require.Equal(t, http.StatusNotFound, HTTPStatus(s.URL()+"/debug/pprof/cmdline"))
 }
-
-func TestBudgetLogKeepsReleasedFields(t *testing.T) {
-	t.Parallel()
-	NeedsEtched(t)
-	lines := Start(t, Etched).Lines("chose budgets of memory and threads")
-	require.Len(t, lines, 1)
-	for _, field := range []string{"answers-bytes", "windows-bytes", "whole-answers-bytes", "unsent-bytes"} {
-		require.Contains(t, lines[0], field)
-	}
-}

@@ -6,11 +6,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -134,8 +131,8 @@ func (u *securedUpgrade) watch(c *clientv3.Client) *recordedWatch {
 	return &recordedWatch{responses: responses}
 }
 
-// roll follows the manual to give each member this kind. beforeStart runs while the member is stopped.
-func (u *securedUpgrade) roll(kind Kind, beforeStart func(*Server)) {
+// roll follows the manual to give each member this kind.
+func (u *securedUpgrade) roll(kind Kind) {
 	t := u.t
 	t.Helper()
 	save := []string{"--endpoints", u.Members[0].URL(), "--dial-timeout=30s", "snapshot", "save", filepath.Join(t.TempDir(), "snapshot.db")}
@@ -147,7 +144,6 @@ func (u *securedUpgrade) roll(kind Kind, beforeStart func(*Server)) {
 		s.Stop(t)
 		// However fast the restart is, the member must catch up.
 		put(t, u.byPassword[next], "app/missed", s.Name())
-		beforeStart(s)
 		s.Kind = kind
 		s.Restart(t)
 		get(t, u.byPassword[s], "app/missed", s.Name())
@@ -263,7 +259,7 @@ func (u *securedUpgrade) requireLease() {
 	}
 }
 
-// ETCHED_OLD_BIN names the final build of 0.1.0 or a later release. The early builds cannot read the current format.
+// ETCHED_OLD_BIN names the program of the last release.
 // The members have no feature gates, so none must be removed before the downgrade.
 //
 //test:long
@@ -272,18 +268,12 @@ func TestRollingUpgradeFromAnEarlierReleaseAndBackKeepsServingWithTLSAndUsers(t 
 	NeedsEtched(t)
 	Needs(t, "$ETCHED_OLD_BIN")
 	const old = Kind("etched_old")
-	version, err := exec.CommandContext(t.Context(), Binary(string(old)), "--version").Output()
-	require.NoError(t, err)
 	u := startSecuredUpgrade(t, old)
 	u.startLoad()
 	u.requireService()
 
-	u.roll(Etched, func(*Server) {})
-	u.roll(old, func(s *Server) {
-		if strings.Contains(string(version), "etched Version: 0.1.0\n") {
-			require.NoError(t, os.WriteFile(filepath.Join(s.DataDir, "member", "quota-counts-rows"), nil, 0o600))
-		}
-	})
+	u.roll(Etched)
+	u.roll(old)
 
 	for _, s := range u.Members {
 		u.load.expectOnceVia(t, u.root[s], appLoadPrefix)

@@ -125,7 +125,7 @@ func TestDamageMarkerIsRecheckedAtStartup(t *testing.T) {
 	}
 }
 
-// ETCHED_OLD_BIN names the program of an earlier release that has repairs.
+// ETCHED_OLD_BIN names the program of an earlier release.
 func TestRollingUpgradeFromAnEarlierReleaseKeepsRepairsWorking(t *testing.T) {
 	t.Parallel()
 	Needs(t, "$ETCHED_OLD_BIN")
