@@ -12,6 +12,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -19,13 +20,15 @@ ROOT = HERE.parent.parent
 TOOLS = ROOT / "target" / "compat" / "venv-lint"
 # go vet would compile client-go for this module, which takes minutes. Only a benchmark builds it.
 NOT_VETTED = ROOT / "compat-tests" / "kube" / "envtest"
+# go vet also analyses every dependency, and is faster if it collects garbage less often.
+ENVIRONMENT = os.environ | {"GOGC": "400", "GOMEMLIMIT": "2GiB"}
 # A line of go vet output that starts with a source location.
 FINDING = re.compile(r"(?:\./)?([^\s:]+\.go):\d+")
 
 
-def run(*command: str | Path, directory: Path = ROOT, **environment: str) -> tuple[bool, str]:
+def run(*command: str | Path, directory: Path = ROOT) -> tuple[bool, str]:
     """Returns whether a command succeeded, and its output."""
-    result = subprocess.run(command, cwd=directory, env=os.environ | environment, check=False, text=True,
+    result = subprocess.run(command, cwd=directory, env=ENVIRONMENT, check=False, text=True,
                           stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     return result.returncode == 0, result.stdout
 
@@ -76,12 +79,16 @@ def install_tools() -> None:
     subprocess.run((*pip, "--requirement", HERE / "requirements.txt"), check=True)
 
 
-def checks() -> Iterator[tuple[str, str]]:
-    """Yields the name of each check, and its errors."""
+def go_checks() -> Iterator[tuple[str, str]]:
+    """Yields the name of each check of Go files, and its errors."""
     if go := files_to_check(".go"):
         yield "gofmt", run("gofmt", "-d", *go)[1]
     for directory, files in by_directory([file for file in go if file.parent != NOT_VETTED]):
         yield f"go vet {directory.relative_to(ROOT)}", vet(directory, files)
+
+
+def python_checks() -> Iterator[tuple[str, str]]:
+    """Yields the name of each check of Python files, and its errors."""
     if python := files_to_check(".py"):
         install_tools()
         yield "ruff", failure_output(TOOLS / "bin" / "ruff", "check", "--no-cache", *python)
@@ -89,6 +96,14 @@ def checks() -> Iterator[tuple[str, str]]:
             "--disallow-incomplete-defs", "--follow-imports=silent", "--ignore-missing-imports")
     for directory, files in by_directory([file for file in python if not is_test(file)]):
         yield f"mypy {directory.relative_to(ROOT)}", failure_output(*mypy, *files, directory=directory)
+
+
+def checks() -> Iterator[tuple[str, str]]:
+    """Yields the results of all checks. Those of Python use one core, so they run beside those of Go."""
+    with ThreadPoolExecutor() as pool:
+        python = pool.submit(lambda: list(python_checks()))
+        yield from go_checks()
+        yield from python.result()
 
 
 def main() -> None:
