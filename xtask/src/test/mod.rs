@@ -24,8 +24,10 @@ const USAGE: &str = "\
 usage: cargo xtask test [--strict] [gate | all | STAGE...]
        cargo xtask test [--release] TEST...
        cargo xtask test [--release] [OPTION...] SUITE...
+       cargo xtask test --prepare
 
-TEST is the name of a Rust, Go or Python test. With --strict, a test fails if its prerequisites are missing.";
+TEST is the name of a Rust, Go or Python test. With --strict, a test fails if its prerequisites are missing.
+--prepare only builds and downloads what the gate needs.";
 
 /// Runs what the arguments select.
 pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
@@ -34,6 +36,9 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     if names.contains(&"--help") {
         println!("{USAGE}\nThe stages are {}. The options and suites follow.\n", stage_names());
         return tools::run(stages::suites(&["--help"]));
+    }
+    if names == ["--prepare"] {
+        return prepare();
     }
     let selected = match select(&names) {
         Ok(selected) => selected,
@@ -47,6 +52,17 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     let outcomes = run_jobs(jobs(&selected, !strict.is_empty(), names.contains(&"all")));
     let totals = summary::print(&outcomes, started.elapsed());
     if totals.failed == 0 { Ok(()) } else { Err("tests failed".to_owned()) }
+}
+
+/// Compiles the Rust code while the other tools are fetched and built. Downloads and linkers leave a core idle, and no
+/// test runs yet that the load could disturb.
+fn prepare() -> Result<(), String> {
+    let run_all = |commands: Vec<_>| commands.into_iter().try_for_each(tools::run);
+    let [rust, others] = stages::preparations();
+    std::thread::scope(|scope| {
+        let others = scope.spawn(|| run_all(others));
+        run_all(rust).and(others.join().expect("running commands does not panic"))
+    })
 }
 
 /// The name of the jobs that compile our binaries.
@@ -154,6 +170,16 @@ mod tests {
             let mut variables = jobs.last().unwrap().commands[0].get_envs();
             assert_eq!(variables.any(|(name, _)| name == "ETCHED_TEST_ALL"), is_all);
         }
+    }
+
+    #[test]
+    fn preparation_runs_no_test_and_names_known_suites() {
+        let [rust, mut others] = stages::preparations();
+        assert_eq!(rust.len(), 4);
+        for command in rust {
+            assert!(command.get_args().any(|word| word == "--no-run" || word == "build"));
+        }
+        assert!(others[0].arg("--dry-run").status().unwrap().success());
     }
 
     #[test]

@@ -15,6 +15,10 @@ const TOOL_PACKAGES: [&str; 6] =
 /// The options for the `robust` suite in the gate.
 const GATE_ROBUST_OPTIONS: [&str; 4] = ["--seed=1", "--rounds=30", "--minutes=60", "robust"];
 
+/// The suites that [`preparations`] builds. One that is missing here is built when it runs.
+const GATE_SUITES: &str =
+    "core etcd3 api ctl peer examples aetcd clusters proxies faults kube-apiserver console robust";
+
 /// A group of tests. A stage that is split between two sets has two rows with the same name.
 pub(super) struct Stage {
     pub(super) name: &'static str,
@@ -107,6 +111,26 @@ impl Build {
 pub(crate) fn gate_commands() -> Vec<Command> {
     let with_programs = |stage: &&Stage| stage.set <= Set::Gate && stage.build != Build::Nothing;
     STAGES.iter().filter(with_programs).flat_map(|stage| (stage.commands)()).collect()
+}
+
+/// Returns the commands that build and install what the gate needs, as two lists that can run at the same time.
+pub(super) fn preparations() -> [Vec<Command>; 2] {
+    let is_build = |command: &Command| command.get_args().any(|argument| argument == "--no-run");
+    let tests = joined(&[server_rust, other_rust]).into_iter().filter(is_build);
+    let programs = [Build::Server, Build::Debug].into_iter().filter_map(Build::command);
+    // With this pattern, `faults` builds no applications. They need npm, which may not be installed yet.
+    let mut others = vec![suites(&["--build", "--only=TestHolding"])];
+    others[0].args(GATE_SUITES.split(' '));
+    let packages = [
+        tools::ZSH,
+        tools::FISH,
+        tools::MDBOOK,
+        tools::LYCHEE,
+        tools::ACTIONLINT,
+        tools::CARGO_DENY,
+    ];
+    others.extend(packages.iter().filter_map(tools::Conda::installation).flatten());
+    [tests.chain(programs).collect(), others]
 }
 
 fn cargo_test(arguments: &[&str]) -> Command {
