@@ -94,7 +94,7 @@ func (l *crashLoop) round() error {
 
 // killWhileStarting lets a start run for a random part of its usual time.
 func (l *crashLoop) killWhileStarting() error {
-	s, err := start(l.binary, l.dataDir, usual)
+	s, err := start(l.binary, l.dataDir, ofLoop)
 	if err != nil {
 		return err
 	}
@@ -136,14 +136,14 @@ func (l *crashLoop) compactAndKill() {
 // open starts the server and the eight connections.
 func (l *crashLoop) open() error {
 	began := time.Now()
-	s, client, err := startReady(l.binary, l.dataDir, usual)
+	s, client, err := startReady(l.binary, l.dataDir, ofLoop)
 	if err != nil {
 		return err
 	}
 	l.startup = time.Since(began)
 	l.server, l.clients = s, []*clientv3.Client{client}
 	for len(l.clients) < connections {
-		client, err := dial(usual)
+		client, err := dial(ofLoop)
 		if err != nil {
 			return err
 		}
@@ -210,7 +210,7 @@ func (l *crashLoop) check() error {
 func (l *crashLoop) replay(deletes map[string]int64) error {
 	ctx, cancel := limited()
 	defer cancel()
-	hash, err := l.clients[0].HashKV(ctx, usual.client, 0)
+	hash, err := l.clients[0].HashKV(ctx, ofLoop.client, 0)
 	if err != nil {
 		return fmt.Errorf("HashKV: %w", err)
 	}
@@ -326,7 +326,7 @@ func (l *crashLoop) cleanRestart() error {
 	}
 	ctx, cancel := limited()
 	defer cancel()
-	before, err := l.clients[0].HashKV(ctx, usual.client, 0)
+	before, err := l.clients[0].HashKV(ctx, ofLoop.client, 0)
 	if err != nil {
 		return err
 	}
@@ -337,7 +337,7 @@ func (l *crashLoop) cleanRestart() error {
 	if err := l.open(); err != nil {
 		return err
 	}
-	after, err := l.clients[0].HashKV(ctx, usual.client, 0)
+	after, err := l.clients[0].HashKV(ctx, ofLoop.client, 0)
 	if err != nil {
 		return err
 	}

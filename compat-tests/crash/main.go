@@ -16,6 +16,8 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"etched.local/compat-tests/support/harness"
@@ -108,17 +110,30 @@ func main() {
 	}
 }
 
-// runAll runs the scenarios one after the other, each in a folder of its own, and prints the totals.
+type totals struct{ passed, failed, skipped atomic.Int32 }
+
+// runAll runs the scenarios, each in a folder of its own, and prints the totals. The first one takes longest and has
+// its own ports, so it runs beside the others.
 func runAll(s *settings) bool {
 	fmt.Printf("seed %d (the same choices again: -seed %d)\n", s.seed, s.seed)
+	var sum totals
+	var loop sync.WaitGroup
+	all := scenarios()
+	loop.Go(func() { runInOrder(s, all[:1], &sum) })
+	runInOrder(s, all[1:], &sum)
+	loop.Wait()
+	fmt.Printf("crash: %d passed, %d failed, %d skipped\n", sum.passed.Load(), sum.failed.Load(), sum.skipped.Load())
+	return sum.failed.Load() == 0 && sum.passed.Load()+sum.skipped.Load() > 0
+}
+
+func runInOrder(s *settings, list []scenario, sum *totals) {
 	only := regexp.MustCompile(s.only)
-	passed, failed, skipped := 0, 0, 0
-	for _, each := range scenarios() {
+	for _, each := range list {
 		if !only.MatchString(each.name) {
 			continue
 		}
 		if each.beyond && s.oracle {
-			skipped++
+			sum.skipped.Add(1)
 			fmt.Printf("skip  %s: etcd does not promise it\n", each.name)
 			continue
 		}
@@ -126,15 +141,13 @@ func runAll(s *settings) bool {
 		detail, err := runOne(s, each)
 		spent := time.Since(began).Round(10 * time.Millisecond)
 		if err != nil {
-			failed++
+			sum.failed.Add(1)
 			fmt.Printf("FAIL  %s (%v)\n      %v\n", each.name, spent, err)
 			continue
 		}
-		passed++
+		sum.passed.Add(1)
 		fmt.Printf("pass  %s (%v)\n      %.400s\n", each.name, spent, detail)
 	}
-	fmt.Printf("crash: %d passed, %d failed, %d skipped\n", passed, failed, skipped)
-	return failed == 0
 }
 
 func runOne(s *settings, each scenario) (string, error) {

@@ -28,6 +28,7 @@ type address struct{ client, peer string }
 var (
 	usual  = address{client: "http://127.0.0.1:2379", peer: "http://127.0.0.1:2380"}
 	second = address{client: "http://127.0.0.1:3379", peer: "http://127.0.0.1:3380"}
+	ofLoop = address{client: "http://127.0.0.1:4379", peer: "http://127.0.0.1:4380"}
 )
 
 // server is one run of the binary under test on a data dir.
