@@ -71,6 +71,7 @@ func TestAnAddressIsSharedWhenTheFlagSaysSo(t *testing.T) {
 }
 
 func TestThePeerPortKeepsToItsOwnFlagsOfTls(t *testing.T) {
+	t.Parallel()
 	files, ca, other := newFolder(t), root("ca", p256()), root("other", p256())
 	server := ca.sign("server", p256())
 	key := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: need(x509.MarshalPKCS8PrivateKey(server.key))})
@@ -151,6 +152,7 @@ func TestTheLogIsKeptWhereTheFlagSays(t *testing.T) {
 func metric(c *Case, name string) int { return int(Sample(c, c.Server.Metrics(c), name)) }
 
 func TestNothingIsSyncedWhenTheFlagSaysSo(t *testing.T) {
+	t.Parallel()
 	for name, flags := range map[string][]string{"as usual": nil, "unsafe": {"--unsafe-no-fsync"}} {
 		t.Run(name, func(t *testing.T) {
 			OnBoth(t, func(c *Case) {

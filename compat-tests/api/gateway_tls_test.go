@@ -75,6 +75,7 @@ func onBothVersions(t *testing.T, run func(*Case, secure)) {
 }
 
 func TestGatewaySpeaksBothHttpVersionsOverTls(t *testing.T) {
+	t.Parallel()
 	onBothVersions(t, func(c *Case, s secure) {
 		for _, r := range []struct{ path, body string }{
 			{"/v3/kv/put", `{"key":"YQ==","value":"MQ=="}`},
@@ -98,6 +99,7 @@ func TestGatewaySpeaksBothHttpVersionsOverTls(t *testing.T) {
 }
 
 func TestGatewayStreamsOverTls(t *testing.T) {
+	t.Parallel()
 	onBothVersions(t, func(c *Case, s secure) {
 		c.Put("a", "1")
 		answer := s.open("/v3/watch", strings.NewReader(`{"create_request":{"key":"YQ==","start_revision":1,"prev_kv":true}}`))

@@ -126,6 +126,7 @@ func TestAClientOfTheWrongSchemeIsToldAndLogged(t *testing.T) {
 }
 
 func TestEachStartLogsItsVersionsAndSettingsAsEtcdDoes(t *testing.T) {
+	t.Parallel()
 	flags := []string{"--heartbeat-interval=200", "--election-timeout=2000", "--auto-compaction-retention=1h", "--quota-backend-bytes=3000000000",
 		"--cors=http://a.example:1", "--max-txn-ops=99", "--feature-gates=LeaseCheckpoint=true", "--v2-deprecation=gone"}
 	lines := map[Kind]LogLine{}

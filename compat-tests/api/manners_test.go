@@ -128,6 +128,7 @@ func TestAStopEndsWhatIsOpenAndLosesNothing(t *testing.T) {
 var secrets = []string{"pw-of-alice-1", "pw-of-alice-2", "pw-of-root", "wrong-guess", "hidden-hash"}
 
 func TestTheLogHoldsNoSecretsAtAnyLevel(t *testing.T) {
+	t.Parallel()
 	folder := t.TempDir()
 	secret := filepath.Join(folder, "secret")
 	const keyMaterial = "key-material-of-tokens-0123456789abcdef"

@@ -113,6 +113,7 @@ func TestEachAlertNamesASectionThatHelps(t *testing.T) {
 }
 
 func TestTheAlertsFireWhenTheirTestsSaySo(t *testing.T) {
+	t.Parallel()
 	program := Promtool(t)
 	for _, arguments := range [][]string{{"check", "rules", "alerts.yaml"}, {"test", "rules", "alerts.test.yaml"}} {
 		command := exec.Command(program, arguments...)

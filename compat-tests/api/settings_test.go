@@ -50,6 +50,7 @@ func utf16le(text string) []byte {
 
 // Notepad, PowerShell and spreadsheets write marks, line ends and encodings of their own.
 func TestAConfigFileIsReadAsEditorsSaveIt(t *testing.T) {
+	t.Parallel()
 	plain := func(text string) []byte { return []byte(text) }
 	for name, written := range map[string]func(string) []byte{
 		"as it is":             plain,
@@ -150,6 +151,7 @@ func hosts(t *testing.T, names string) (string, Way) {
 }
 
 func TestNamesOfOneAddressAreOnePlace(t *testing.T) {
+	t.Parallel()
 	needsRoot(t)
 	for _, pair := range [][2]string{{"vm", "127.0.0.1"}, {"vm", "other"}, {"VM", "vm"}} {
 		t.Run(pair[0]+" "+pair[1], func(t *testing.T) {

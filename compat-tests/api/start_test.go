@@ -49,6 +49,7 @@ func TestAStartDefragmentsWhenThatFreesEnough(t *testing.T) {
 }
 
 func TestTheQuotaInForceIsSaid(t *testing.T) {
+	t.Parallel()
 	for quota, lines := range map[string][]string{
 		"0":          {"enabled backend quota with default value", "2147483648"},
 		"-1":         {"disabled backend quota", "-1"},

@@ -272,6 +272,7 @@ func TestOnePortSpeaksEverythingOverTls(t *testing.T) {
 }
 
 func TestVersionsAndCipherSuitesAreAsTheFlagsSay(t *testing.T) {
+	t.Parallel()
 	files, ca := newFolder(t), root("ca", p256())
 	pair := files.serverPair(ca.sign("server", rsaKey(2048)))
 	suites := []uint16{
@@ -421,6 +422,7 @@ func TestGeneratedCertificatesServeAndAreUsedAgain(t *testing.T) {
 }
 
 func TestTheCommonNameOfACertificateIsTheUser(t *testing.T) {
+	t.Parallel()
 	files, ca := newFolder(t), root("ca", p256())
 	pair := append(files.serverPair(ca.sign("server", p256())), "--trusted-ca-file="+files.authorities(ca), bothOnOne)
 	for name, more := range map[string][]string{"asked": {"--client-cert-auth"}, "CA alone": nil} {

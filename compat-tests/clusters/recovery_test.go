@@ -57,6 +57,7 @@ func rests(t *testing.T, s *Server) {
 }
 
 func TestWhoIsLeftOfTwoComesBackAfterAKillAtTheMomentOfTheAnswer(t *testing.T) {
+	t.Parallel()
 	for _, leads := range []string{"who stays", "who leaves"} {
 		for _, asked := range []string{"who stays", "who leaves"} {
 			t.Run(fmt.Sprintf("%s leads, %s is asked", leads, asked), func(t *testing.T) {
@@ -216,6 +217,7 @@ func TestAfterAStopOfAllWhoLacksAFewEntriesGetsTheseAndNoSnapshot(t *testing.T) 
 
 // The version that the cluster has until all of its members were seen is none that a schema has: etcd would not start.
 func TestASnapshotFromBeforeAllMembersWereSeenNamesNoSchema(t *testing.T) {
+	t.Parallel()
 	for _, kind := range []Kind{Etcd, Etched} {
 		t.Run(string(kind), func(t *testing.T) {
 			t.Parallel()
