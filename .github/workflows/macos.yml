@@ -30,7 +30,7 @@ jobs:
       - name: Test the platform-specific code
         run: >
           cargo test --locked --lib --package etched-wal --package etched-storage --package etched-tls
-          --package etched-exposition --package etched-system
+          --package etched-prometheus --package etched-system
       - name: Test the embedded server
         run: |
           cargo test --locked --doc --package etched-server

@@ -58,7 +58,7 @@ func (c floodCase) String() string {
 }
 
 func floodCases(t *testing.T) (cases []floodCase) {
-	routes, err := os.ReadFile("../../crates/api/src/gateway/routes.rs")
+	routes, err := os.ReadFile("../../crates/serving/api/src/gateway/routes.rs")
 	require.NoError(t, err)
 	for _, name := range []protoreflect.FullName{
 		"etcdserverpb.KV", "etcdserverpb.Watch", "etcdserverpb.Lease", "etcdserverpb.Cluster", "etcdserverpb.Maintenance",

@@ -140,7 +140,7 @@ func TestPermissionsAreSortedByGosExchanges(t *testing.T) {
 	for _, keys := range lists {
 		fmt.Fprintln(&input, strings.Trim(fmt.Sprint(keys), "[]"))
 	}
-	command := exec.Command(Example(t, "etched-auth-store", "grants"))
+	command := exec.Command(Example(t, "etched-permissions", "grants"))
 	command.Stdin = &input
 	output, err := command.Output()
 	require.NoError(t, err)

@@ -15,7 +15,7 @@ import (
 // What etched's tests hold its reader of config files against is what the library of etcd says.
 func TestTheFactsAboutYamlAreThoseOfTheLibrary(t *testing.T) {
 	_, here, _, _ := runtime.Caller(0)
-	facts, err := os.ReadFile(filepath.Join(filepath.Dir(here), "..", "..", "crates", "config", "tests", "yaml_facts.tsv"))
+	facts, err := os.ReadFile(filepath.Join(filepath.Dir(here), "..", "..", "crates", "support", "server-flags", "tests", "yaml_facts.tsv"))
 	require.NoError(t, err)
 	for line := range strings.Lines(string(facts)) {
 		document, expected, _ := strings.Cut(strings.TrimSuffix(line, "\n"), "\t")

@@ -13,7 +13,7 @@ import { fileURLToPath } from "node:url";
 
 const [modules, check] = process.argv.slice(2);
 const here = dirname(fileURLToPath(import.meta.url));
-const page = join(here, "../../crates/console/page");
+const page = join(here, "../../crates/tools/console/page");
 const run = (tool, ...args) => execFileSync(join(modules, ".bin", tool), args, { cwd: here, stdio: "inherit" });
 
 const sources = readdirSync(page).filter((name) => /^.*\.(ts|css)$/.test(name));

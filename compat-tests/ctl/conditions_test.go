@@ -15,14 +15,14 @@ import (
 const conditionMap = "testdata/conditions.txt"
 
 // serverCrates can log while a member runs. The other crates belong to tools, or log only during startup.
-var serverCrates = regexp.MustCompile(`^(api|apply|audit|authentication|cluster|consensus|member|net|server|storage|tls|transport|wal)/`)
+var serverCrates = regexp.MustCompile(`^(\w+/)?(api|apply|audit|authentication|cluster|consensus|member|net|server|storage|tls|transport|wal)/`)
 
 type definedCondition struct{ name, severity, manual string }
 
 func definedConditions(t *testing.T) map[string]definedCondition {
 	conditions := map[string]definedCondition{}
 	rows := regexp.MustCompile(`(\w+) = "([a-z-]+)", (\w+), \w+, "(.*)";`)
-	for _, row := range rows.FindAllStringSubmatch(fileText(t, repositoryRoot, "crates/conditions/src/lib.rs"), -1) {
+	for _, row := range rows.FindAllStringSubmatch(fileText(t, repositoryRoot, "crates/monitoring/conditions/src/lib.rs"), -1) {
 		conditions[row[2]] = definedCondition{row[1], row[3], row[4]}
 	}
 	require.NotEmpty(t, conditions)
@@ -47,8 +47,8 @@ func TestEveryConditionHasRuleAndManualSection(t *testing.T) {
 	defined, documented := definedConditions(t), documentedFindings(t)
 	assert.Len(t, documented, len(defined))
 	var rules string
-	for _, module := range submatches(`(?m)^mod (\w+);`, fileText(t, repositoryRoot, "crates/status/src/rules/mod.rs")) {
-		rules += fileText(t, repositoryRoot, "crates/status/src/rules", module+".rs")
+	for _, module := range submatches(`(?m)^mod (\w+);`, fileText(t, repositoryRoot, "crates/tools/status/src/rules/mod.rs")) {
+		rules += fileText(t, repositoryRoot, "crates/tools/status/src/rules", module+".rs")
 	}
 	for id, condition := range defined {
 		assert.Contains(t, documented[id], condition.severity, id)

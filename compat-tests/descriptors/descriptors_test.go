@@ -28,7 +28,7 @@ import (
 )
 
 // What `cargo codegen` compiled from proto/; a test of xtask holds that it is not stale.
-const ours = "../../crates/proto/src/generated/descriptors.binpb"
+const ours = "../../crates/support/proto/src/generated/descriptors.binpb"
 
 // versionpb has no counterpart: it declares options that annotate other files with the release in
 // which a thing appeared. Nothing of it is ever sent or stored.

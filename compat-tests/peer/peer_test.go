@@ -1,4 +1,4 @@
-// Package peer puts our peer transport beside real etcd: a member of ours (`voter`, an example of crates/transport) and
+// Package peer puts our peer transport beside real etcd: a member of ours (`voter`, an example of crates/raft/transport) and
 // an etcd are a cluster of two, so that nothing happens unless each understands the other.
 package peer
 

@@ -37,7 +37,7 @@ class Layout:
 
 def etcd_version() -> str:
     """The release of etcd that the server reports."""
-    source = "crates/cluster/src/version.rs"
+    source = "crates/state/cluster/src/version.rs"
     found = re.search(r'ETCD_VERSION: &str = "(.+?)"', read(source).decode())
     return found[1] if found else fail(f"{source} does not define ETCD_VERSION")
 

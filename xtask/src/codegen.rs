@@ -1,5 +1,5 @@
-//! Generates the Rust types of `proto/` into `crates/proto/src/generated`, and tonic's services into
-//! `crates/api/src/generated`.
+//! Generates the Rust types of `proto/` into `crates/support/proto/src/generated`, and tonic's services into
+//! `crates/serving/api/src/generated`.
 //!
 //! ```text
 //! proto/*/*.proto ──protox──> descriptors ──prost──> <package>.rs
@@ -23,7 +23,8 @@ const DESCRIPTORS: &str = "descriptors.binpb";
 const RPC: &str = "etcdserverpb/rpc.proto";
 
 /// The output directories: one for messages and clients, and one for services.
-const DIRECTORIES: [&str; 2] = ["crates/proto/src/generated", "crates/api/src/generated"];
+const DIRECTORIES: [&str; 2] =
+    ["crates/support/proto/src/generated", "crates/serving/api/src/generated"];
 
 /// Services and methods that the server serves without tonic (`docs/decisions/0001-own-grpc-framing.md`).
 const WITHOUT_TONIC: [&str; 4] = ["KV", "Watch", "Lease", "Snapshot"];

@@ -1,6 +1,6 @@
 // Command bolt makes files with the real bbolt and looks at ours with it.
 //
-//	bolt make FOLDER     the fixtures of crates/bolt
+//	bolt make FOLDER     the fixtures of crates/files/bolt
 //	bolt check FILE      bbolt's own check, then everything in it as one line per pair
 //	bolt change FILE     deletes and puts in a writable transaction, then checks
 package main

@@ -13,8 +13,8 @@ use tracing::{Dispatch, Event, Level, Metadata, Subscriber};
 
 use crate::help::{ETCD_VERSION, ETCHED_VERSION};
 use crate::terminal::print_err;
-use etched_cli::urls::{Url, join};
-use etched_config::settings::Settings;
+use etched_command_line::urls::{Url, join};
+use etched_server_flags::settings::Settings;
 use etched_system::shell_quote;
 
 /// The log message that signals readiness in both etcd and etched. Scripts rely on it too.

@@ -14,15 +14,15 @@ use tracing::{error, info, warn};
 
 use crate::terminal::{default_format, print_err, print_out};
 use crate::{banner, help, image, proxies, start, starting, terminal, texts};
-use etched_cli::go_values::quote;
-use etched_config::arguments::{self, ArgumentError, hints};
-use etched_config::environment::{self, Environment, EnvironmentError};
-use etched_config::settings::{Logging, Settings, SettingsError, logging};
-use etched_config::sources::{SourceError, merge_sources};
-use etched_config::values::Values;
-use etched_config::{flags, old_etcd_settings};
+use etched_command_line::go_values::quote;
 use etched_datadir::error::StartError;
 use etched_logging::{Level, LogSubscriber, Options, Output};
+use etched_server_flags::arguments::{self, ArgumentError, hints};
+use etched_server_flags::environment::{self, Environment, EnvironmentError};
+use etched_server_flags::settings::{Logging, Settings, SettingsError, logging};
+use etched_server_flags::sources::{SourceError, merge_sources};
+use etched_server_flags::values::Values;
+use etched_server_flags::{flags, old_etcd_settings};
 
 /// Runs the command, and returns its exit code.
 pub fn main() -> ExitCode {

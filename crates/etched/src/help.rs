@@ -5,7 +5,7 @@ use std::fmt::Write;
 /// The version of etcd that this server is compatible with.
 pub use etched_server::ETCD_VERSION;
 
-use etched_config::flags::{Flag, FlagSupport, GROUPS, Group, Kind};
+use etched_server_flags::flags::{Flag, FlagSupport, GROUPS, Group, Kind};
 
 /// The usage text. It is printed to stderr, for `--help` and after an invalid argument.
 pub const USAGE: &str = "\

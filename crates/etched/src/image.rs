@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use etched_config::environment::Environment;
 use etched_server::Config;
+use etched_server_flags::environment::Environment;
 
 /// The default data directory of Bitnami's image.
 const BITNAMI_DATA_DIR: &str = "/bitnami/etcd/data";

@@ -1,4 +1,4 @@
-//! The `etched` command: reads the settings with `etched_config`, opens the log, and starts the server.
+//! The `etched` command: reads the settings with `etched_server_flags`, opens the log, and starts the server.
 //!
 //! The exit codes are etcd's: 0 for help and version, 2 for an argument that does not parse, and 1 for any other
 //! failure to start. `proxies` implements the subcommands `gateway` and `grpc-proxy`, which have their own flags.
@@ -15,4 +15,4 @@ mod starting;
 mod terminal;
 pub mod texts;
 
-pub use etched_config::settings::Settings;
+pub use etched_server_flags::settings::Settings;

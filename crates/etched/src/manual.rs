@@ -1,9 +1,9 @@
 //! The server's manual page, generated from the flag table. `etched man` prints it, and packages install it.
 
-use etched_cli::manual::Page;
+use etched_command_line::manual::Page;
 
 use crate::help;
-use etched_config::flags::{FlagSupport, GROUPS};
+use etched_server_flags::flags::{FlagSupport, GROUPS};
 
 /// Renders the `etched` man page.
 pub fn etched() -> String {
@@ -55,7 +55,7 @@ pub fn etched() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use etched_config::flags::{self, Group};
+    use etched_server_flags::flags::{self, Group};
 
     #[test]
     fn man_page_lists_every_flag_with_its_default() {

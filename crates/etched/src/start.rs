@@ -11,9 +11,9 @@ use etched_server::AuditLog;
 use tracing::error;
 
 use crate::signals;
-use etched_config::bootstrap::{self, find_by_dns};
-use etched_config::settings::Settings;
 use etched_logging::{AuditOptions, OutputError};
+use etched_server_flags::bootstrap::{self, find_by_dns};
+use etched_server_flags::settings::Settings;
 
 /// Runs a server until it stops. A startup or runtime failure is logged as one line, and yields exit code 1.
 pub fn start(mut settings: Settings) -> ExitCode {
@@ -70,8 +70,8 @@ fn open_audit_log(options: &AuditOptions) -> Result<AuditLog, OutputError> {
 mod tests {
     use etched_server::{Config, TlsVersion};
 
-    use etched_config::settings::{self, Settings};
-    use etched_config::values::Values;
+    use etched_server_flags::settings::{self, Settings};
+    use etched_server_flags::values::Values;
 
     #[test]
     fn library_defaults_match_command_line_defaults() {

@@ -10,13 +10,13 @@ use serde::Serialize;
 use tracing::info;
 
 use crate::help::{ETCD_VERSION, ETCHED_VERSION, GIT_SHA, GO_VERSION, platform};
-use etched_cli::go_values::GoDuration;
-use etched_cli::secrets::HIDDEN;
-use etched_cli::urls::Url;
-use etched_config::flags::{self, Group};
-use etched_config::settings::Settings;
-use etched_config::values::{Allowed, Value, Values};
+use etched_command_line::go_values::GoDuration;
+use etched_command_line::secrets::HIDDEN;
+use etched_command_line::urls::Url;
 use etched_server::{AutoCompaction, Gate};
+use etched_server_flags::flags::{self, Group};
+use etched_server_flags::settings::Settings;
+use etched_server_flags::values::{Allowed, Value, Values};
 
 /// Flags that are logged under a different field name.
 const RENAMED_FIELDS: [(&str, &str); 3] = [

@@ -9,7 +9,7 @@ use std::io::{IsTerminal, Write as _, stderr, stdout};
 
 use etched_system::has_window;
 
-use etched_cli::secrets::hide_credentials;
+use etched_command_line::secrets::hide_credentials;
 use etched_logging::Format;
 
 /// Whether a person at a terminal reads stderr.

@@ -6,9 +6,9 @@ use std::process::ExitCode;
 
 use crate::terminal::{print_err, print_out};
 use crate::{manual, proxies};
-use etched_cli::cobra::{self, Flag, FlagSpec};
-use etched_cli::completion::{CompletionContext, SHELLS, Tool, ValueHint};
-use etched_config::flags::{self, Group, Kind};
+use etched_command_line::cobra::{self, Flag, FlagSpec};
+use etched_command_line::completion::{CompletionContext, SHELLS, Tool, ValueHint};
+use etched_server_flags::flags::{self, Group, Kind};
 
 /// The commands other than the server, for `--help`.
 pub(crate) const COMMANDS: &str = "

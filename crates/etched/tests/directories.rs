@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 /// A snapshot from etcd 3.7.1. `HASH` is the HashKV that etcd reported for it at revision 14, compacted at 6.
-const SNAPSHOT: &[u8] = include_bytes!("../../bolt/tests/fixtures/etcd-3.7.1.snapshot");
+const SNAPSHOT: &[u8] = include_bytes!("../../files/bolt/tests/fixtures/etcd-3.7.1.snapshot");
 const HASH: &str = "1178598391, 14, 6\n";
 
 fn run(directory: &Path, line: &str) -> Output {
@@ -56,8 +56,8 @@ fn restored_directory_has_the_same_hash_as_etcd() {
 
 #[test]
 fn snapshots_of_older_etcd_releases_restore_with_the_same_hash() {
-    let snapshot_3_5 = include_bytes!("../../bolt/tests/fixtures/etcd-3.5.35.snapshot");
-    let snapshot_3_6 = include_bytes!("../../bolt/tests/fixtures/etcd-3.6.16.snapshot");
+    let snapshot_3_5 = include_bytes!("../../files/bolt/tests/fixtures/etcd-3.5.35.snapshot");
+    let snapshot_3_6 = include_bytes!("../../files/bolt/tests/fixtures/etcd-3.6.16.snapshot");
     for (snapshot, hash) in
         [(&snapshot_3_5[..], "1518002149, 10, 5\n"), (snapshot_3_6, "264231349, 10, 5\n")]
     {

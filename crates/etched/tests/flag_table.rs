@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use etched_config::flags::{self, Flag, Group, Kind};
+use etched_server_flags::flags::{self, Flag, Group, Kind};
 
 struct EtcdFlag {
     ignored: bool,

@@ -2,13 +2,13 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
-use etched_cli::go_values::{GoDuration, parse_signed, parse_unsigned};
-use etched_cli::urls::Url;
-use etched_config::environment::{self, Environment};
-use etched_config::settings::logging;
-use etched_config::values::Values;
-use etched_config::{Settings, arguments, config_file, flags};
+use etched_command_line::go_values::{GoDuration, parse_signed, parse_unsigned};
+use etched_command_line::urls::Url;
 use etched_fuzz::{Target, outcome, shape};
+use etched_server_flags::environment::{self, Environment};
+use etched_server_flags::settings::logging;
+use etched_server_flags::values::Values;
+use etched_server_flags::{Settings, arguments, config_file, flags};
 
 const DIRECTORY: &str = env!("CARGO_MANIFEST_DIR");
 

@@ -117,7 +117,7 @@ fn third_party_crates_log_only_warnings_and_above() {
         debug!("debug");
         info!("info");
         warn!("warn");
-        let _ = etched_config::config_file::read("no-such-key: 1");
+        let _ = etched_server_flags::config_file::read("no-such-key: 1");
     });
     assert_eq!(lines.len(), 2);
     assert_eq!(lines[0]["msg"], "warn");

@@ -22,7 +22,10 @@ pub(super) fn without_row(files: &[TextFile], tables: &[Table]) -> Vec<String> {
         );
     };
     compare("calls", calls(files));
-    compare("routes", quoted(files, "crates/api/src/gateway/routes.rs", "    (\"/v3/", "/v3/"));
+    compare(
+        "routes",
+        quoted(files, "crates/serving/api/src/gateway/routes.rs", "    (\"/v3/", "/v3/"),
+    );
     compare("flags", flags(files, "flag"));
     compare("ignored", flags(files, "flag-ignored"));
     compare("gates", gates(files));
@@ -96,7 +99,7 @@ fn proxy_flags(files: &[TextFile]) -> BTreeSet<String> {
 
 /// Returns the feature gates that etcd also has, from their declaration table.
 fn gates(files: &[TextFile]) -> BTreeSet<String> {
-    let lines = quoted(files, "crates/settings/src/gate.rs", "    ", "");
+    let lines = quoted(files, "crates/support/settings/src/gate.rs", "    ", "");
     let rows =
         lines.iter().filter_map(|row| row.split_once(", Alpha,").or(row.split_once(", Beta,")));
     rows.map(|(name, _)| name).chain(["AllAlpha", "AllBeta"]).map(str::to_owned).collect()
@@ -106,10 +109,10 @@ fn gates(files: &[TextFile]) -> BTreeSet<String> {
 /// against both servers covers those.
 fn metrics(files: &[TextFile]) -> BTreeSet<String> {
     let directories = [
-        "crates/metrics/src/",
-        "crates/exposition/src/",
-        "crates/net/src/grpc/metrics.rs",
-        "crates/api/src/http/",
+        "crates/monitoring/member-metrics/src/",
+        "crates/monitoring/prometheus/src/",
+        "crates/serving/net/src/grpc/metrics.rs",
+        "crates/serving/api/src/http/",
     ];
     let sources = files
         .iter()

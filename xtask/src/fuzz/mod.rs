@@ -4,7 +4,7 @@
 //! cargo xtask fuzz                        each target for a minute
 //! cargo xtask fuzz --minutes 30 segments  those whose name begins with `fuzzed_segments`, half an hour each
 //! ```
-//! A target is any test whose name begins with `fuzzed_`; `crates/fuzz` drives it. Overflows and debug assertions count
+//! A target is any test whose name begins with `fuzzed_`; `crates/development/fuzz` drives it. Overflows and debug assertions count
 //! as failures. A failing input is saved under `target/fuzz`. After fixing the bug, move the input to the crate's
 //! `corpus` directory. Each target's input count and coverage are recorded in `docs/fuzz.tsv`. Only the crates that
 //! contain the selected targets are built.
@@ -219,7 +219,7 @@ mod tests {
             built("crates/etched/src/a.rs\ncrates/etched/src/b.rs\n"),
             "--lib --package=etched"
         );
-        assert_eq!(built("crates/bolt/tests/fuzz.rs\n"), "--package=etched-bolt --test=fuzz");
+        assert_eq!(built("crates/files/bolt/tests/fuzz.rs\n"), "--package=etched-bolt --test=fuzz");
     }
 
     #[test]

@@ -55,7 +55,7 @@ fn rebuilt_dependencies(
         let workspace_features: Vec<_> = workspace_features.map(|(_, features)| features).collect();
         format!(
             "the tests of {name} build {package} with the features {features:?}, but the workspace uses {workspace_features:?}: \
-             add the missing features to crates/test-features/Cargo.toml, or to the dev-dependencies if it is a workspace crate"
+             add the missing features to crates/development/test-features/Cargo.toml, or to the dev-dependencies if it is a workspace crate"
         )
     };
     crate_builds.difference(shared).filter(is_server_dependency).map(describe).collect()

@@ -33,7 +33,7 @@ fn segments() -> [Vec<u8>; 2] {
 fn fuzzed_segments_open_for_good_or_not_at_all() {
     let [first, second] = segments();
     let seeds = [[&[0][..], &first].concat(), [&[1][..], &second].concat()];
-    let fixture = include_bytes!("../../wal/testdata/etcd-3.7.1.wal");
+    let fixture = include_bytes!("../../../files/wal/testdata/etcd-3.7.1.wal");
     let seeds = seeds.into_iter().chain([[&[0][..], fixture].concat()]);
     // The memory allowance covers the in-memory disk, and the copy that is made of a torn segment.
     Target::new(env!("CARGO_MANIFEST_DIR"), "segments")

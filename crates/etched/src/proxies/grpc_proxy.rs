@@ -7,9 +7,9 @@ use etched_proxy::grpc::{self, KeepAlive, Resolver, Settings};
 use etched_tls::{TlsInfo, Version as TlsVersion, check_cipher_suites, self_signed};
 
 use super::{DISCOVERY_NAME, ENDPOINTS, INSECURE_DISCOVERY, LISTEN, discovery};
-use etched_cli::cobra::{Flag, ParsedArguments};
-use etched_cli::flags;
-use etched_cli::go_values::{GoDuration, quote};
+use etched_command_line::cobra::{Flag, ParsedArguments};
+use etched_command_line::flags;
+use etched_command_line::go_values::{GoDuration, quote};
 use etched_logging::Level;
 
 flags! {

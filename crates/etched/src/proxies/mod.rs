@@ -13,10 +13,10 @@ use tracing::dispatcher::{self, Dispatch};
 
 use crate::signals;
 use crate::terminal::{default_format, print_err, print_out};
-use etched_cli::cobra::{Command, Flag, HELP, ParsedArguments, Search};
-use etched_cli::flags;
-use etched_cli::go_values::{GoDuration, with_go_error_texts};
-use etched_cli::secrets::hide_credentials;
+use etched_command_line::cobra::{Command, Flag, HELP, ParsedArguments, Search};
+use etched_command_line::flags;
+use etched_command_line::go_values::{GoDuration, with_go_error_texts};
+use etched_command_line::secrets::hide_credentials;
 use etched_logging::{Level, LogSubscriber, Options, Output};
 
 /// The program, with only its proxy commands.

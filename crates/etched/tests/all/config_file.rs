@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use etched_cli::urls::join;
-use etched_config::Settings;
-use etched_config::config_file::{ConfigFileError, load, read};
-use etched_config::settings::{SettingsError, logging};
+use etched_command_line::urls::join;
 use etched_server::AutoCompaction;
+use etched_server_flags::Settings;
+use etched_server_flags::config_file::{ConfigFileError, load, read};
+use etched_server_flags::settings::{SettingsError, logging};
 
 fn try_settings(text: &str) -> Result<Settings, SettingsError> {
     let values = read(text).expect("the config file is valid");

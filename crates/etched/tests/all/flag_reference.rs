@@ -6,8 +6,8 @@
 
 use std::path::Path;
 
-use etched_config::flags::{Flag, FlagSupport, GROUPS, Kind};
 use etched_server::Gate;
+use etched_server_flags::flags::{Flag, FlagSupport, GROUPS, Kind};
 
 const INTRODUCTION: &str = "\
 <!-- Do not edit this page. To regenerate it, run `ETCHED_RECORD_FLAGS=1 cargo test -p etched flag_reference`. -->

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
 use etched::command::{Plan, plan};
-use etched_config::Settings;
+use etched_server_flags::Settings;
 
 /// Returns the settings that the server would start with, or `None` if it would not start.
 fn start(arguments: &[&str], variables: &[(&str, &str)]) -> Option<Settings> {

@@ -3,15 +3,15 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use etched_cli::urls::join;
-use etched_config::Settings;
-use etched_config::arguments;
-use etched_config::bootstrap::initial_cluster;
-use etched_config::flags;
-use etched_config::settings::{SettingsError, logging};
-use etched_config::values::Values;
+use etched_command_line::urls::join;
 use etched_logging::{Format, Level, Output};
 use etched_server::{AutoCompaction, ClusterState};
+use etched_server_flags::Settings;
+use etched_server_flags::arguments;
+use etched_server_flags::bootstrap::initial_cluster;
+use etched_server_flags::flags;
+use etched_server_flags::settings::{SettingsError, logging};
+use etched_server_flags::values::Values;
 
 fn try_settings(arguments: &[&str]) -> Result<Settings, SettingsError> {
     let arguments: Vec<String> = arguments.iter().map(ToString::to_string).collect();

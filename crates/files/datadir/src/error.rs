@@ -31,7 +31,7 @@ pub enum StartError {
     Lease(#[from] etched_lease::RestoreError),
     /// The users and roles cannot be loaded.
     #[error(transparent)]
-    Auth(#[from] etched_auth_store::RestoreError),
+    Auth(#[from] etched_permissions::RestoreError),
     /// Tokens cannot be signed or checked as configured.
     #[error("{0}")]
     AuthToken(String),

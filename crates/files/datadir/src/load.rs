@@ -37,7 +37,7 @@ pub struct LoadedStore {
     /// The cluster version, if it has been set.
     pub version: Option<Version>,
     pub lessor: Lessor,
-    pub users: etched_auth_store::Store,
+    pub users: etched_permissions::Store,
 }
 
 impl LoadedStore {
@@ -108,7 +108,7 @@ impl LoadedStore {
         let auth = rows(Table::Auth)?;
         let user_rows = rows(Table::AuthUsers)?;
         let roles = rows(Table::AuthRoles)?;
-        let users = etched_auth_store::Store::restore(auth, user_rows, roles)?;
+        let users = etched_permissions::Store::restore(auth, user_rows, roles)?;
         let version = check_version(&cluster)?;
         let lessor = Lessor::restore(leases, rows(Table::Lease)?)?;
         Ok(Self { store, attachments, pending_compaction, cluster, version, lessor, users })

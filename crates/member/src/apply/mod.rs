@@ -30,7 +30,7 @@ use etched_audit::{Audit, Deletion, is_proposer};
 use etched_cluster::conf_change::{self, Change, ConfChangeError};
 use etched_consensus::{ConfChange, Entry, EntryKind};
 use etched_failpoints::{Failpoint, hit};
-use etched_metrics::Operation;
+use etched_member_metrics::Operation;
 use etched_mvcc::{Record, Revision};
 use etched_proto::etcdserverpb::AlarmType;
 use etched_proto::mvccpb::KeyValue;

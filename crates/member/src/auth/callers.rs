@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use etched_apply::error::Error;
 use etched_apply::state::each_key;
-use etched_auth_store::{Action, Caller, LeaseKeys};
 use etched_authentication::{Auth, Credentials};
+use etched_permissions::{Action, Caller, LeaseKeys};
 
 use crate::leases::table::Leases;
 use crate::lifecycle::Lifecycle;
@@ -125,8 +125,8 @@ impl LeaseKeys for Authorizer {
     fn try_for_each_key(
         &self,
         lease: i64,
-        check: &mut dyn FnMut(&[u8]) -> Result<(), etched_auth_store::Error>,
-    ) -> Result<(), etched_auth_store::Error> {
+        check: &mut dyn FnMut(&[u8]) -> Result<(), etched_permissions::Error>,
+    ) -> Result<(), etched_permissions::Error> {
         each_key(&self.leases.lessor, lease, check)
     }
 }

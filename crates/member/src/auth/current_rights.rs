@@ -9,8 +9,8 @@
 use std::time::Duration;
 
 use etched_apply::error::Error;
-use etched_auth_store::Action;
 use etched_authentication::Credentials;
+use etched_permissions::Action;
 
 use crate::auth::callers::Authorizer;
 use crate::state::clock;

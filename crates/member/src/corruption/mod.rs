@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etched_datadir::error::StartError;
-use etched_metrics::Metrics;
+use etched_member_metrics::Metrics;
 use etched_mvcc::{CurrentHash, Reader};
 use etched_proto::etcdserverpb::AlarmType;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use etched_apply::error::Error;
 use etched_apply::raft_request::{self, RequestKind};
 use etched_lease::{CHECKPOINTS_PER_PROPOSAL, Lessor, RenewError};
-use etched_metrics::Metrics;
+use etched_member_metrics::Metrics;
 use etched_proto::etcdserverpb as pb;
 use parking_lot::MutexGuard;
 

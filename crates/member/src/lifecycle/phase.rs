@@ -11,7 +11,7 @@
 use std::fmt;
 
 pub use etched_conditions::{Impairment, WaitReason};
-use etched_exposition::Family;
+use etched_prometheus::Family;
 
 use crate::repair::evidence::damage::DamageKind;
 

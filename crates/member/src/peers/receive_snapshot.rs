@@ -33,7 +33,7 @@ use etched_datadir::takeover::examine::cluster_rows;
 use etched_datadir::takeover::row_checks::check_rows;
 use etched_datadir::takeover::{DiskSource, members};
 use etched_failpoints::{Failpoint, hit};
-use etched_metrics::received;
+use etched_member_metrics::received;
 use etched_mvcc::IndexLoader;
 use etched_storage::{Applied, BlockChecksums, Durability, FillLimits, Options, Storage};
 use etched_transport::SnapshotBody;

@@ -17,7 +17,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use etched_consensus::{Append, Error, Node, Output, Writer};
-use etched_metrics::Metrics;
+use etched_member_metrics::Metrics;
 use etched_wal::disk::Disk;
 use etched_wal::{IoTimes, SnapshotMark};
 use parking_lot::Mutex;

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use etched_apply::fatal::Fatal;
 use etched_authentication::Auth;
-use etched_metrics::{CounterValues, GaugeValues, Metrics};
+use etched_member_metrics::{CounterValues, GaugeValues, Metrics};
 use etched_mvcc::Reader;
 use etched_proto::MemberId;
 

@@ -12,7 +12,7 @@ use etched_apply::error::Error;
 use etched_apply::raft_request::{RequestKind, TRANSIENT_KINDS};
 use etched_apply::response::Outcome;
 use etched_authentication::HasCredentials;
-use etched_metrics::{Metrics, TimedRequest};
+use etched_member_metrics::{Metrics, TimedRequest};
 use etched_mvcc::Reader;
 use etched_proto::etcdserverpb::CompactionRequest;
 use prost::Message as _;

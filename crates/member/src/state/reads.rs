@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use etched_apply::error::Error;
-use etched_metrics::Metrics;
+use etched_member_metrics::Metrics;
 use tokio::sync::oneshot;
 
 use crate::lifecycle::{Lifecycle, Phase};

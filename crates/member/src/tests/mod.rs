@@ -1,6 +1,6 @@
 //! Tests individual repair decisions. One member is real, and the test scripts the responses of its peers.
 //!
-//! The disk and the clock are simulated. Repairs of whole clusters are tested in `crates/sim`.
+//! The disk and the clock are simulated. Repairs of whole clusters are tested in `crates/development/sim`.
 
 mod captured_log;
 mod fake_peers;

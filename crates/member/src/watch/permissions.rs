@@ -7,8 +7,8 @@ use etched_apply::error::Error;
 use etched_apply::raft_request::{AuthRequest, Request};
 use etched_apply::response::AuthResponse;
 use etched_apply::users::Users;
-use etched_auth_store::{Action, Caller, LeaseKeys};
 use etched_authentication::{Auth, Credentials};
+use etched_permissions::{Action, Caller, LeaseKeys};
 use etched_proto::etcdserverpb::{AuthUserGetRequest, AuthUserListRequest, WatchCreateRequest};
 use etched_watch::{Access, Hub, PermissionCheck, Stream, WatchCreateError};
 use rustc_hash::FxHashSet;
@@ -151,8 +151,8 @@ impl LeaseKeys for NoLeases {
     fn try_for_each_key(
         &self,
         _: i64,
-        _: &mut dyn FnMut(&[u8]) -> Result<(), etched_auth_store::Error>,
-    ) -> Result<(), etched_auth_store::Error> {
+        _: &mut dyn FnMut(&[u8]) -> Result<(), etched_permissions::Error>,
+    ) -> Result<(), etched_permissions::Error> {
         Ok(())
     }
 }

@@ -7,8 +7,8 @@ use tracing::field::{Field, Visit};
 use tracing::{Event, Metadata};
 
 use super::{Format, Level};
-use etched_cli::go_values::with_go_error_texts;
-use etched_cli::secrets::hide_credentials;
+use etched_command_line::go_values::with_go_error_texts;
+use etched_command_line::secrets::hide_credentials;
 
 /// The message and level of an event, which are needed to decide whether to encode it.
 #[derive(Default)]

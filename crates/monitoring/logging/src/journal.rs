@@ -10,7 +10,7 @@ use tracing::Metadata;
 
 use super::Level;
 use super::encode;
-use etched_cli::go_values::io_reason;
+use etched_command_line::go_values::io_reason;
 
 const SOCKET: &str = "/run/systemd/journal/socket";
 

@@ -10,7 +10,7 @@ use tracing::Metadata;
 use super::Level;
 use super::journal::Journal;
 use super::rotate::{RotatingFile, Rotation, append_to};
-use etched_cli::go_values::{io_reason, quote};
+use etched_command_line::go_values::{io_reason, quote};
 
 /// A destination for log lines.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

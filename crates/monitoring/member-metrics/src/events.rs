@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant, SystemTime};
 
-use etched_exposition::Family;
+use etched_prometheus::Family;
 use parking_lot::Mutex;
 
 /// Maximum number of leaders, and of transfers, that are remembered. A further one replaces the oldest.

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use etched_apply::raft_request::RequestKind;
 use etched_cluster::version::{API_VERSION, ETCD_VERSION};
-use etched_exposition::Family;
+use etched_prometheus::Family;
 use etched_proto::MemberId;
 use etched_proto::etcdserverpb::AlarmType;
 use parking_lot::Mutex;

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use etched_exposition::Family;
+use etched_prometheus::Family;
 use parking_lot::Mutex;
 
 /// Maximum number of starts that are remembered. A further one replaces the oldest.

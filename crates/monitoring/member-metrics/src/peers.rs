@@ -1,7 +1,7 @@
 //! Renders the metrics about peers, under etcd's names. As in etcd, a metric is omitted until it has a sample.
 
 use etched_cluster::state::Cluster;
-use etched_exposition::Family;
+use etched_prometheus::Family;
 use etched_proto::MemberId;
 use etched_transport::metrics::Metrics;
 use prometheus::TextEncoder;

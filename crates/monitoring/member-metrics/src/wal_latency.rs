@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use etched_exposition::Family;
+use etched_prometheus::Family;
 use parking_lot::Mutex;
 
 use crate::recent::RecentDurations;

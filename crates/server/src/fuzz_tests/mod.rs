@@ -8,11 +8,11 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use etched_apply::raft_request::{self, Request, RequestKind};
-use etched_auth_store::Caller;
 use etched_cluster::state::{BadRow, Cluster};
 use etched_datadir::import::{self, Members};
 use etched_datadir::rows;
 use etched_fuzz::{Target, outcome, shape};
+use etched_permissions::Caller;
 use etched_proto::mvccpb::KeyValue;
 use etched_proto::schema::Schema;
 use etched_proto::{as_go, etcdserverpb as pb};

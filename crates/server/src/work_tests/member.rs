@@ -129,7 +129,7 @@ impl Member {
 
     /// Adds the user root with the role root, so that authentication can be enabled.
     pub(crate) fn add_root(&mut self) {
-        let name = || etched_auth_store::ROOT.to_owned();
+        let name = || etched_permissions::ROOT.to_owned();
         let hashed_password = "aGFzaA==".to_owned();
         let user = pb::AuthUserAddRequest { name: name(), hashed_password, ..Default::default() };
         self.load(RequestKind::AuthUserAdd, [user]);

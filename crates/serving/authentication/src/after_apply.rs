@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use etched_apply::raft_request::AuthRequest;
 use etched_apply::users::Users;
-use etched_auth_store::{Caller, ROOT, SimpleTokens};
+use etched_permissions::{Caller, ROOT, SimpleTokens};
 
 use super::{Auth, TokenProvider};
 

@@ -43,7 +43,7 @@ impl Default for AuthConfig {
     fn default() -> Self {
         Self {
             token: TokenKind::Simple,
-            token_ttl: etched_auth_store::SIMPLE_TOKEN_TTL,
+            token_ttl: etched_permissions::SIMPLE_TOKEN_TTL,
             bcrypt_cost: 10,
         }
     }

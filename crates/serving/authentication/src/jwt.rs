@@ -19,7 +19,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use etched_apply::error::Error;
 use etched_apply::users::Users;
-use etched_auth_store::Caller;
+use etched_permissions::Caller;
 use etched_system::FileThread;
 use parking_lot::{Mutex, RwLock};
 use serde_json::{Value, json};

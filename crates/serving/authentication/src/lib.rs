@@ -1,6 +1,6 @@
 //! Authenticates callers by password, token or client certificate. Shared by all threads of a member.
 //!
-//! `etched_auth_store` holds the users and decides what each may do.
+//! `etched_permissions` holds the users and decides what each may do.
 //!
 //! ```text
 //! a call ──> Credentials ──caller()──> Caller ──> header of its entry ──> apply: authorize again, then execute
@@ -28,7 +28,7 @@ use std::time::Duration;
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
 use etched_apply::error::Error;
 use etched_apply::users::Users;
-use etched_auth_store::{Action, Caller, LeaseKeys, Password, SimpleTokens, split_token};
+use etched_permissions::{Action, Caller, LeaseKeys, Password, SimpleTokens, split_token};
 use parking_lot::Mutex;
 
 pub use after_apply::SavedTokens;
@@ -259,7 +259,7 @@ impl Auth {
             SystemRandom::new()
                 .fill(&mut random)
                 .expect("the system's random number generator works");
-            if let Some(prefix) = etched_auth_store::prefix_from_random(&random) {
+            if let Some(prefix) = etched_permissions::prefix_from_random(&random) {
                 return prefix;
             }
         }
@@ -325,11 +325,11 @@ mod tests {
         runtime.expect("the runtime builds").block_on(signed_concurrently());
     }
 
-    fn store_with_root() -> etched_auth_store::Store {
+    fn store_with_root() -> etched_permissions::Store {
         // The encoded user has the name and the role root.
         let user = b"\x0a\x04root\x1a\x04root".to_vec().into();
         let enabled = vec![1].into();
-        etched_auth_store::Store::restore([("authEnabled", enabled)], [("root", user)], [])
+        etched_permissions::Store::restore([("authEnabled", enabled)], [("root", user)], [])
             .expect("the rows are valid")
     }
 

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bcrypt::Version;
 use etched_apply::error::Error;
-use etched_auth_store::Password;
+use etched_permissions::Password;
 
 use super::password_cache::PasswordCache;
 use super::workers::WorkerPool;

@@ -12,7 +12,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_auth_store::Caller;
 use etched_cluster::conf_change::{Change, ConfChangeError};
 use etched_cluster::member::Member;
 use etched_cluster::state::Cluster;
@@ -20,6 +19,7 @@ use etched_cluster::version::{self, Version};
 use etched_consensus::ConfChange;
 use etched_lease::Lessor;
 use etched_mvcc::{HashJob, Leases, ResponseMode, Revision, Store};
+use etched_permissions::Caller;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::raftpb::ConfState;
 use etched_storage::{Applied, Commit, Table};
@@ -135,7 +135,7 @@ impl Applier {
         state: ReplicatedState,
         options: Options,
         pending_compaction: Option<i64>,
-        first_rows: Vec<etched_auth_store::Row>,
+        first_rows: Vec<etched_permissions::Row>,
     ) -> Self {
         let rows = first_rows.into_iter().map(storage_row).collect();
         Self {
@@ -521,11 +521,11 @@ pub fn alarm_error(cluster: &Cluster, request: &Request) -> Option<Error> {
 }
 
 /// Converts a row of the auth store for storage.
-fn storage_row(row: etched_auth_store::Row) -> etched_cluster::member::Row {
+fn storage_row(row: etched_permissions::Row) -> etched_cluster::member::Row {
     let table = match row.table {
-        etched_auth_store::Table::Auth => Table::Auth,
-        etched_auth_store::Table::Users => Table::AuthUsers,
-        etched_auth_store::Table::Roles => Table::AuthRoles,
+        etched_permissions::Table::Auth => Table::Auth,
+        etched_permissions::Table::Users => Table::AuthUsers,
+        etched_permissions::Table::Roles => Table::AuthRoles,
     };
     (table, row.key, row.value)
 }

@@ -42,7 +42,7 @@ pub fn with_decoded<T: Send>(
     match raft_request::decode(entry.data.clone()) {
         Ok(decoded) => then(Some(require_known(entry, decoded)?)),
         Err(_) if V2Request::from_entry(entry).is_some_and(|old| old.is_no_op()) => {
-            let caller = etched_auth_store::Caller::default();
+            let caller = etched_permissions::Caller::default();
             then(Some(raft_request::DecodedEntry { id: 0, caller, request: None, unknown: None }))
         }
         // Only unusual requests, such as deeply nested transactions, need the fallback decoder.

@@ -249,9 +249,9 @@ impl Error {
     }
 }
 
-impl From<etched_auth_store::Error> for Error {
-    fn from(error: etched_auth_store::Error) -> Self {
-        use etched_auth_store::Error as E;
+impl From<etched_permissions::Error> for Error {
+    fn from(error: etched_permissions::Error) -> Self {
+        use etched_permissions::Error as E;
         match error {
             E::RootUserNotExist => Self::RootUserNotExist,
             E::RootRoleNotExist => Self::RootRoleNotExist,

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use etched_auth_store::Caller;
+use etched_permissions::Caller;
 use etched_proto::as_go::{self, Malformed};
 use etched_proto::schema::Schema;
 use etched_proto::wire::{malformed, take_body};

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etched_auth_store::LeaseKeys;
 use etched_cluster::state::Cluster;
 use etched_lease::Lessor;
 use etched_mvcc::Reader;
+use etched_permissions::LeaseKeys;
 use parking_lot::{Mutex, RwLock};
 
 use crate::users::Users;
@@ -43,8 +43,8 @@ impl LeaseKeys for ReplicatedState {
     fn try_for_each_key(
         &self,
         lease: i64,
-        check: &mut dyn FnMut(&[u8]) -> Result<(), etched_auth_store::Error>,
-    ) -> Result<(), etched_auth_store::Error> {
+        check: &mut dyn FnMut(&[u8]) -> Result<(), etched_permissions::Error>,
+    ) -> Result<(), etched_permissions::Error> {
         each_key(&self.lessor, lease, check)
     }
 }
@@ -56,8 +56,8 @@ impl LeaseKeys for ReplicatedState {
 pub fn each_key(
     lessor: &Mutex<Lessor>,
     lease: i64,
-    check: &mut dyn FnMut(&[u8]) -> Result<(), etched_auth_store::Error>,
-) -> Result<(), etched_auth_store::Error> {
+    check: &mut dyn FnMut(&[u8]) -> Result<(), etched_permissions::Error>,
+) -> Result<(), etched_permissions::Error> {
     let mut last = check_batch(lessor.lock().keys_of(lease), check)?;
     while let Some(key) = last {
         let lessor = lessor.lock();
@@ -74,8 +74,8 @@ pub fn each_key(
 /// Checks one batch of keys. Returns the last key if there may be more.
 fn check_batch<'k>(
     keys: impl Iterator<Item = &'k Bytes>,
-    check: &mut dyn FnMut(&[u8]) -> Result<(), etched_auth_store::Error>,
-) -> Result<Option<Bytes>, etched_auth_store::Error> {
+    check: &mut dyn FnMut(&[u8]) -> Result<(), etched_permissions::Error>,
+) -> Result<Option<Bytes>, etched_permissions::Error> {
     let mut count = 0;
     let mut last = None;
     for key in keys.take(KEYS_PER_LOCK) {
@@ -116,7 +116,7 @@ mod tests {
             let mut left = KEYS_PER_LOCK + 1;
             let refused = each_key(&lessor, lease, &mut |_| {
                 left -= 1;
-                if left == 0 { Err(etched_auth_store::Error::PermissionDenied) } else { Ok(()) }
+                if left == 0 { Err(etched_permissions::Error::PermissionDenied) } else { Ok(()) }
             });
             assert_eq!(refused.is_err(), count > KEYS_PER_LOCK, "a later part is checked too");
         }

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use etched_auth_store::{Action, Caller, LeaseKeys, Password, ROOT, Row, Store};
+use etched_permissions::{Action, Caller, LeaseKeys, Password, ROOT, Row, Store};
 use etched_proto::etcdserverpb::AuthRoleGrantPermissionRequest;
 use parking_lot::RwLock;
 

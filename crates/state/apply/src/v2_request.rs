@@ -5,8 +5,8 @@
 //! request.
 
 use bytes::Bytes;
-use etched_auth_store::Caller;
 use etched_consensus::{Entry, EntryKind};
+use etched_permissions::Caller;
 use etched_proto::membershippb;
 use etched_proto::wire::take_body;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};

@@ -8,7 +8,7 @@ use std::error::Error;
 use std::io::{BufRead as _, Write as _};
 
 use bytes::Bytes;
-use etched_auth_store::Store;
+use etched_permissions::Store;
 use etched_proto::{authpb, etcdserverpb as pb};
 use prost::Message as _;
 

@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_auth_store::{Action, Caller, Error, LeaseKeys, SimpleTokens, Store, split_token};
 use etched_fuzz::{Target, outcome, shape};
+use etched_permissions::{Action, Caller, Error, LeaseKeys, SimpleTokens, Store, split_token};
 use etched_proto::authpb::{Permission, Role, User};
 use etched_proto::etcdserverpb as pb;
 use etched_proto::txn;

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use etched_auth_store::{Action, Caller, Error, LeaseKeys, ROOT, Store};
 use etched_fuzz::Rng;
+use etched_permissions::{Action, Caller, Error, LeaseKeys, ROOT, Store};
 use etched_proto::authpb::{Permission, permission::Type};
 use etched_proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;

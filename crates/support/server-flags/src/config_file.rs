@@ -16,8 +16,8 @@ use crate::flags::old_etcd::{self, OldSetting, Successor};
 use crate::flags::{self, Flag, Kind};
 use crate::values::{StrayKey, Value, ValueOrigin, Values, parse_origins, parse_set, parse_urls};
 use crate::yaml::Node;
-use etched_cli::go_values::{GoDuration, ValueError, io_reason};
-use etched_cli::spelling::nearest;
+use etched_command_line::go_values::{GoDuration, ValueError, io_reason};
+use etched_command_line::spelling::nearest;
 
 /// The key for the common names that client certificates may have. It has no flag.
 pub(crate) const CLIENT_NAMES_KEY: &str = "client-transport-security.allowed-cn";
@@ -74,7 +74,11 @@ impl fmt::Display for ConfigFileError {
             }
             Self::Gates(reason) => write!(formatter, "{reason}"),
             Self::ClusterState(word) => {
-                write!(formatter, "unexpected clusterState {}", etched_cli::go_values::quote(word))
+                write!(
+                    formatter,
+                    "unexpected clusterState {}",
+                    etched_command_line::go_values::quote(word)
+                )
             }
         }
     }
@@ -306,7 +310,7 @@ fn wrong_kind(key: &str, expected: &'static str, node: &Node) -> ConfigFileError
         other if flags::all().any(holds_secret) => other.kind().to_owned(),
         Node::Number(number) => number.clone(),
         Node::Text(text) if text.len() <= 40 => {
-            format!("the text {}", etched_cli::go_values::quote(text))
+            format!("the text {}", etched_command_line::go_values::quote(text))
         }
         other => other.kind().to_owned(),
     };

@@ -18,7 +18,7 @@ use crate::flags::old_etcd::{self, OldSetting};
 use crate::flags::{self, Flag};
 use crate::text::{decode, decode_lossy};
 use crate::values::{ValueOrigin, Values};
-use etched_cli::go_values::{self, ValueError, quote};
+use etched_command_line::go_values::{self, ValueError, quote};
 
 /// The variables for the root password and for a file that contains it. Bitnami's etcd image uses the same names.
 const ROOT_PASSWORD: &str = "ETCD_ROOT_PASSWORD";

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use etched_cli::go_values::{NumberError, ValueError, parse_bool};
+use etched_command_line::go_values::{NumberError, ValueError, parse_bool};
 use etched_settings::{Gate, Gates};
 
 /// The gates that `--feature-gates` selects.

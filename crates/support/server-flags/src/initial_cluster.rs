@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use etched_cli::go_values::quote;
-use etched_cli::urls::{Url, UrlError, join, with_safe_error};
 use etched_cluster::initial::InitialMember;
+use etched_command_line::go_values::quote;
+use etched_command_line::urls::{Url, UrlError, join, with_safe_error};
 
 /// Peer URLs by member name; URLs sorted.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -15,7 +15,7 @@
 
 use std::path::{Path, PathBuf};
 
-use etched_cli::go_values::{parse_bool, quote};
+use etched_command_line::go_values::{parse_bool, quote};
 use etched_datadir::offline::{Offline, store_file};
 use tracing::dispatcher::{self, Dispatch};
 use tracing::subscriber::NoSubscriber;

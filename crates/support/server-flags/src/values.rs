@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use crate::feature_gates::FeatureGates;
 use crate::flags::old_etcd::OldSetting;
 use crate::flags::{self, Flag, Kind};
-use etched_cli::go_values::{GoDuration, ValueError, parse_bool, parse_signed, parse_unsigned};
-use etched_cli::urls::Url;
+use etched_command_line::go_values::{
+    GoDuration, ValueError, parse_bool, parse_signed, parse_unsigned,
+};
+use etched_command_line::urls::Url;
 
 /// The value of a flag.
 #[derive(Debug, Clone, PartialEq)]
@@ -267,9 +269,10 @@ const STAGES: [&str; 5] =
 
 fn parse_stages(text: &str) -> Result<String, ValueError> {
     match text.split(',').find(|word| !STAGES.contains(word)) {
-        Some(word) => {
-            Err(ValueError(format!("invalid value {}", etched_cli::go_values::quote(word))))
-        }
+        Some(word) => Err(ValueError(format!(
+            "invalid value {}",
+            etched_command_line::go_values::quote(word)
+        ))),
         None => Ok(text.to_owned()),
     }
 }

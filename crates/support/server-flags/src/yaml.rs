@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use saphyr_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
 
-use etched_cli::go_values::{parse_signed, parse_unsigned};
+use etched_command_line::go_values::{parse_signed, parse_unsigned};
 
 /// A value in a YAML document.
 #[derive(Debug, Clone, PartialEq)]

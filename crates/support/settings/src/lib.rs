@@ -1,7 +1,7 @@
 //! The settings of a member, with their defaults.
 //!
 //! ```text
-//! flags, variables, config file ──> etched_config ──┐
+//! flags, variables, config file ──> etched_server_flags ──┐
 //! a program that embeds a member ───────────────────┴──> Config ──> etched_server ──> etched_member
 //! ```
 //! [`Config`] is the only way to configure a member. This crate parses no text and opens no file.

@@ -5,12 +5,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use etched_cli::cobra::{Flag, FlagSpec, ParsedArguments};
-use etched_cli::flags;
-use etched_cli::go_values::{GoDuration, parse_bool};
 use etched_client::endpoint::Endpoint;
 use etched_client::srv::clients::find_client_urls;
 use etched_client::{Client, ClientConfig, Timeouts};
+use etched_command_line::cobra::{Flag, FlagSpec, ParsedArguments};
+use etched_command_line::flags;
+use etched_command_line::go_values::{GoDuration, parse_bool};
 use etched_tls::TlsInfo;
 
 use crate::usage::concat_flags;

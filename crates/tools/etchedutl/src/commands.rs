@@ -4,7 +4,7 @@ use std::fs::File;
 use std::path::Path;
 
 use etched_bolt::{Database, snapshot};
-use etched_cli::go_values::io_reason;
+use etched_command_line::go_values::io_reason;
 use etched_datadir::offline::Offline;
 use etched_recover::check_complete;
 
@@ -12,9 +12,9 @@ use crate::Failure;
 use crate::output::Format;
 use crate::usage::{self, Command, GLOBAL, Selection, TOOL, WRITE_OUT, usage};
 use crate::{backup, cluster, console, generate, migrate, offline, recover, restore, status};
-use etched_cli::cobra::{self, ArgumentError, ParsedArguments, Search};
-use etched_cli::completion::SHELLS;
-use etched_cli::spelling::nearest;
+use etched_command_line::cobra::{self, ArgumentError, ParsedArguments, Search};
+use etched_command_line::completion::SHELLS;
+use etched_command_line::spelling::nearest;
 
 const STATUS: Command = Command::new(
     "status <filename>",

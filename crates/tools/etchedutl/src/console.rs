@@ -5,8 +5,8 @@
 use std::io::Write as _;
 use std::sync::Once;
 
-use etched_cli::cobra::{FlagSpec, ParsedArguments};
-use etched_cli::flags;
+use etched_command_line::cobra::{FlagSpec, ParsedArguments};
+use etched_command_line::flags;
 use etched_console::{Settings, run as serve};
 
 use crate::backup::{IDENTITY, identities};

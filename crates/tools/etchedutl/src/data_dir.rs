@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use etched_cli::go_values::io_reason;
+use etched_command_line::go_values::io_reason;
 use etched_datadir::offline::store_file;
 
 use crate::sanitize;

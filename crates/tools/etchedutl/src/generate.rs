@@ -1,8 +1,8 @@
 //! Shell completions and the man page, generated from the command table.
 
-use etched_cli::cobra::{ArgumentError, FlagSpec, ParsedArguments};
-use etched_cli::completion::{CompletionContext, Tool, ValueHint};
-use etched_cli::manual::Page;
+use etched_command_line::cobra::{ArgumentError, FlagSpec, ParsedArguments};
+use etched_command_line::completion::{CompletionContext, Tool, ValueHint};
+use etched_command_line::manual::Page;
 
 use crate::output::FORMATS;
 use crate::reference::EXIT_CODES;

@@ -38,7 +38,7 @@ mod usage;
 
 use std::process::ExitCode;
 
-use etched_cli::cobra::ArgumentError;
+use etched_command_line::cobra::ArgumentError;
 
 /// Runs the command given by the process's arguments.
 pub fn main() -> ExitCode {

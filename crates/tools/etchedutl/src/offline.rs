@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use etched_cli::go_values::io_reason;
+use etched_command_line::go_values::io_reason;
 use etched_datadir::error::StartError;
 use etched_datadir::offline::{Offline, store_file};
 use etched_mvcc::KvHash;
@@ -14,8 +14,8 @@ use crate::output::Format;
 use crate::progress::with_progress_bar;
 use crate::usage::{TIMEOUT, WRITE_OUT};
 use crate::{Failure, etcd_database};
-use etched_cli::cobra::{ArgumentError, ParsedArguments};
-use etched_cli::flags;
+use etched_command_line::cobra::{ArgumentError, ParsedArguments};
+use etched_command_line::flags;
 
 flags! {
     /// Flags of `hashkv`.

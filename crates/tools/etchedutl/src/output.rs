@@ -1,7 +1,7 @@
 //! Prints the status of a snapshot, and a hash, in each of etcdutl's formats.
 
 use etched_bolt::snapshot::Status;
-use etched_cli::cobra::ParsedArguments;
+use etched_command_line::cobra::ParsedArguments;
 use etched_mvcc::KvHash;
 use etched_system::size_text;
 

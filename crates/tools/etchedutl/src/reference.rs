@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use etched_cli::cobra::FlagSpec;
+use etched_command_line::cobra::FlagSpec;
 
 use crate::descriptions;
 use crate::usage::{Command, TOOL};

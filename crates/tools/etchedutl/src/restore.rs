@@ -2,9 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use etched_cli::go_values::{io_reason, quote};
-use etched_cli::urls::{Url, UrlError};
-use etched_config::initial_cluster::{BootstrapError, InitialCluster};
+use etched_command_line::go_values::{io_reason, quote};
+use etched_command_line::urls::{Url, UrlError};
 use etched_datadir::error::RestoreError;
 use etched_datadir::etcd_release::Release;
 use etched_datadir::export::{ExportError, restore_for};
@@ -12,11 +11,12 @@ use etched_datadir::offline::Offline;
 use etched_datadir::paths::Paths;
 use etched_datadir::restore::Restore;
 use etched_recover::check_complete;
+use etched_server_flags::initial_cluster::{BootstrapError, InitialCluster};
 
 use crate::Failure;
 use crate::progress::with_progress_bar;
-use etched_cli::cobra::ParsedArguments;
-use etched_cli::flags;
+use etched_command_line::cobra::ParsedArguments;
+use etched_command_line::flags;
 
 flags! {
     /// The command's flags.

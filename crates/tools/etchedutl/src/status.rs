@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etched_cli::cobra::{Flag, FlagSpec, ParsedArguments};
-use etched_cli::go_values::GoDuration;
 use etched_client::Client;
+use etched_command_line::cobra::{Flag, FlagSpec, ParsedArguments};
+use etched_command_line::go_values::GoDuration;
 use etched_status::text::{date, millis, size};
 use etched_status::{Finding, Health, Observer, Report, Row, Severity, Shell};
 

@@ -1,7 +1,7 @@
 //! The flags that all commands share, and the help text of a command.
 
-use etched_cli::cobra::{self, Flag, FlagSpec, HELP};
-use etched_cli::go_values::GoDuration;
+use etched_command_line::cobra::{self, Flag, FlagSpec, HELP};
+use etched_command_line::go_values::GoDuration;
 
 use crate::{Failure, descriptions};
 

@@ -351,7 +351,7 @@ fn token_from_the_wal_tail_is_invalid_after_a_restart() {
         member.authorizer.caller(&Credentials::new(Some(&token), None, false))
     };
     let token = with_member(start(&disk).expect("a new member starts"), async |member, _| {
-        let name = || etched_auth_store::ROOT.to_owned();
+        let name = || etched_permissions::ROOT.to_owned();
         let hashed_password = "aGFzaA==".to_owned();
         let user = pb::AuthUserAddRequest { name: name(), hashed_password, ..Default::default() };
         propose(&member, RequestKind::AuthUserAdd, &user).await.expect("the disk has no fault");

@@ -20,7 +20,7 @@ use crate::two_logs::copy;
 
 /// A snapshot from a real etcd 3.7.1. `HASH` holds the HashKV result, the revision and the compact revision that etcd
 /// reported.
-const SNAPSHOT: &[u8] = include_bytes!("../../../bolt/tests/fixtures/etcd-3.7.1.snapshot");
+const SNAPSHOT: &[u8] = include_bytes!("../../../../files/bolt/tests/fixtures/etcd-3.7.1.snapshot");
 const HASH: (u32, i64, i64) = (1_178_598_391, 14, 6);
 
 fn plan(wal_dir: Option<&str>) -> Restore {
@@ -165,8 +165,8 @@ fn restore_on_a_full_disk_fails_cleanly_and_can_be_retried() {
 
 #[test]
 fn snapshots_of_older_etcd_releases_restore_with_the_same_hash() {
-    let etcd_3_5 = include_bytes!("../../../bolt/tests/fixtures/etcd-3.5.35.snapshot");
-    let etcd_3_6 = include_bytes!("../../../bolt/tests/fixtures/etcd-3.6.16.snapshot");
+    let etcd_3_5 = include_bytes!("../../../../files/bolt/tests/fixtures/etcd-3.5.35.snapshot");
+    let etcd_3_6 = include_bytes!("../../../../files/bolt/tests/fixtures/etcd-3.6.16.snapshot");
     for (snapshot, hash) in [(&etcd_3_5[..], 1_518_002_149), (etcd_3_6, 264_231_349)] {
         let disk = SimDisk::new();
         restore_on(&disk, &plan(None), snapshot).expect("the disk has no fault");

@@ -247,7 +247,7 @@ fn anchor(line: &str) -> Option<String> {
 
 #[test]
 fn every_exemption_names_a_heading_of_the_manual() {
-    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs");
     for (exemption, manual, _) in TABLE {
         let (page, heading) = manual.split_once('#').unwrap();
         let text = std::fs::read_to_string(docs.join(page)).unwrap();

@@ -147,7 +147,7 @@ pub fn read_etcd_cluster(paths: &Paths) -> Option<(Cluster, bool)> {
     let rows = |table| examine::table_rows(&database, table);
     let [auth, users, roles] =
         [Table::Auth, Table::AuthUsers, Table::AuthRoles].map(|table| rows(table).ok());
-    let users = etched_auth_store::Store::restore(auth?, users?, roles?).ok()?;
+    let users = etched_permissions::Store::restore(auth?, users?, roles?).ok()?;
     Some((examine::read_cluster(disk, paths, &database).ok()?, users.is_enabled()))
 }
 

@@ -23,7 +23,7 @@ where
     let auth = rows(Table::Auth)?;
     let users = rows(Table::AuthUsers)?;
     let roles = rows(Table::AuthRoles)?;
-    etched_auth_store::Store::restore(auth, users, roles).map_err(|error| rows_error(&error))?;
+    etched_permissions::Store::restore(auth, users, roles).map_err(|error| rows_error(&error))?;
     Lessor::restore(OFFLINE_LEASE_OPTIONS, rows(Table::Lease)?)
         .map_err(|error| rows_error(&error))?;
     Ok(())

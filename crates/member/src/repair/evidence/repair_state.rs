@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use etched_exposition::Family;
+use etched_prometheus::Family;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use etched_exposition::Family;
+use etched_prometheus::Family;
 use parking_lot::Mutex;
 
 use crate::lifecycle::{Phase, Transition, WaitReason};

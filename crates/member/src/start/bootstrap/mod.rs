@@ -25,7 +25,7 @@ use etched_datadir::error::StartError;
 use etched_datadir::load::LoadedStore;
 use etched_datadir::paths::Paths;
 use etched_datadir::restore::first_entries;
-use etched_metrics::Metrics;
+use etched_member_metrics::Metrics;
 use etched_proto::MemberId;
 use etched_proto::etcdserverpb::Metadata;
 use etched_proto::raftpb::ConfState;

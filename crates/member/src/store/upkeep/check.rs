@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use etched_metrics::Metrics;
+use etched_member_metrics::Metrics;
 
 use super::on_thread;
 use crate::raft::interface::event::Event;

@@ -5,13 +5,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::SystemTime;
 
 use etched_conditions::Condition;
-use etched_exposition::Family;
 use etched_member::auth::root_user;
 use etched_member::cluster::setting_warnings;
 use etched_member::repair::evidence::repair_state::{metrics, render_free_space};
 use etched_member::state::clock;
 use etched_member::state::config::AutoCompaction;
 use etched_member::state::gate::Gate;
+use etched_prometheus::Family;
 
 use crate::state::Api;
 

@@ -6,7 +6,7 @@ use etched_member::raft::interface::handle::RaftHandle;
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 use etched_member::state::reads::Reads;
-use etched_metrics::Metrics;
+use etched_member_metrics::Metrics;
 use etched_proto::etcdserverpb::AlarmType;
 use http::{Response, StatusCode};
 

@@ -16,9 +16,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use etched_exposition::Process;
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
+use etched_prometheus::Process;
 use etched_transport::Transport;
 use http::header::{CONNECTION, DATE, EXPECT, HOST, HeaderValue, ORIGIN};
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
@@ -343,7 +343,7 @@ async fn route(
         },
         "/metrics" => {
             let mut response = Response::new(Body::text(render_metrics(api)));
-            set_content_type(&mut response, etched_metrics::CONTENT_TYPE);
+            set_content_type(&mut response, etched_member_metrics::CONTENT_TYPE);
             response
         }
         "/debug/vars" if is_client_port => get_only(request, || {
@@ -375,9 +375,13 @@ fn render_metrics(api: &Api) -> Vec<u8> {
     let mut text = String::new();
     process.render(&mut text);
     api.methods.render(&mut text, member.config.extensive_metrics);
-    etched_metrics::peers::render_known_peers(&mut text, member.member_id, &member.cluster.read());
+    etched_member_metrics::peers::render_known_peers(
+        &mut text,
+        member.member_id,
+        &member.cluster.read(),
+    );
     if let Some(transport) = member.peers.transport() {
-        etched_metrics::peers::render(&mut text, transport.metrics());
+        etched_member_metrics::peers::render(&mut text, transport.metrics());
     }
     extra_metrics::render(&mut text, api);
     out.extend_from_slice(text.as_bytes());

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etched_apply::error::Error;
-use etched_auth_store::Action;
 use etched_authentication::Credentials;
 use etched_cluster::member::Member;
 use etched_member::cluster::leader::{LEASES, LEASES_INTERNAL, PROMOTE, rights};
@@ -22,6 +21,7 @@ use etched_member::state::cluster::SharedCluster;
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 use etched_member::state::reads::Reads;
+use etched_permissions::Action;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use etched_proto::url::without_credentials;

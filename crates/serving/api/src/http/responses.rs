@@ -60,7 +60,7 @@ fn versions(cluster: &SharedCluster, server: &str) -> String {
 pub(super) fn vars() -> String {
     let command =
         serde_json::to_string(etched_net::command_line::shown()).expect("strings always serialize");
-    let process = etched_exposition::Process::observe();
+    let process = etched_prometheus::Process::observe();
     format!(
         "{{\n\"cmdline\": {command},\n\"file_descriptor_limit\": {},\n\"memstats\": {{\"Sys\":{}}}\n}}\n",
         process.max_fds, process.resident

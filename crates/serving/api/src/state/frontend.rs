@@ -11,11 +11,11 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use etched_apply::error::Error;
-use etched_auth_store::Action;
 use etched_authentication::Credentials;
 use etched_member::lifecycle::Phase;
 use etched_member::state::member::MemberState;
 use etched_net::grpc::Method;
+use etched_permissions::Action;
 use etched_proto::etcdserverpb::ResponseHeader;
 use tokio::sync::watch;
 

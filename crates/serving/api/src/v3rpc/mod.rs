@@ -18,7 +18,7 @@ use etched_apply::error::Error;
 use etched_authentication::{Credentials, HasCredentials, NoCredentials};
 use etched_member::network_thread::deadlines::{Elapsed, with_deadline};
 use etched_member::raft::interface::handle::RaftHandle;
-use etched_metrics::Metrics;
+use etched_member_metrics::Metrics;
 use etched_proto::v3electionpb::LeaderRequest;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::uri::PathAndQuery;

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use etched_exposition::Family;
+use etched_prometheus::Family;
 use tonic::Code;
 
 use super::{METHODS, Method};

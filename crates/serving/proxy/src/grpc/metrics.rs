@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use etched_exposition::{Family, Process};
 use etched_net::grpc::MethodCounters;
+use etched_prometheus::{Family, Process};
 
 #[derive(Debug, Default)]
 pub(super) struct Metrics {

@@ -4,7 +4,7 @@ use etched_apply::applier::Notice;
 use etched_apply::error::Error;
 use etched_apply::raft_request::{AuthRequest, Request};
 use etched_apply::response::{ApplyResponse, AuthResponse};
-use etched_auth_store::Caller;
+use etched_permissions::Caller;
 use etched_proto::authpb::{Permission, UserAddOptions, permission};
 use etched_proto::etcdserverpb as pb;
 

@@ -12,10 +12,10 @@ use etched_apply::error::Error;
 use etched_apply::raft_request::Request;
 use etched_apply::state::ReplicatedState;
 use etched_apply::users::Users;
-use etched_auth_store::Caller;
 use etched_cluster::state::Cluster;
 use etched_lease::Lessor;
 use etched_mvcc::{CompactState, RawRecord, Record, Records, RecordsError, Revision, Store};
+use etched_permissions::Caller;
 use etched_proto::etcdserverpb as pb;
 use etched_storage::Applied;
 use etched_watch::Hub;
@@ -63,7 +63,7 @@ impl Member {
             reader: store.reader(),
             hub: Arc::new(Hub::new(store.current_revision(), 0).0),
             lessor: Arc::new(Mutex::new(lessor)),
-            users: Arc::new(Users::new(etched_auth_store::Store::default())),
+            users: Arc::new(Users::new(etched_permissions::Store::default())),
             cluster: Arc::new(RwLock::new(Cluster::default())),
         };
         let applier = Applier::new(store, state.clone(), options, None, Vec::new());

@@ -1,9 +1,9 @@
 //! Hints for common configuration mistakes. A hint is appended to etcd's error message, which is left unchanged.
 
-use etched_cli::spelling::nearest;
+use etched_command_line::spelling::nearest;
 
 use crate::flags::{self, Flag, Group, Kind};
-use etched_cli::go_values::GoDuration;
+use etched_command_line::go_values::GoDuration;
 
 /// Returns a hint for an unknown flag.
 pub fn for_flag(unknown: &str) -> Option<String> {

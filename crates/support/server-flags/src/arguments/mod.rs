@@ -7,8 +7,8 @@ use std::fmt;
 use crate::flags::old_etcd::{self, OldSetting};
 use crate::flags::{Flag, Kind, find};
 use crate::values::{ValueOrigin, Values};
-use etched_cli::go_values::{ValueError, quote};
-use etched_cli::secrets::{HIDDEN, hide_credentials};
+use etched_command_line::go_values::{ValueError, quote};
+use etched_command_line::secrets::{HIDDEN, hide_credentials};
 
 /// An invalid command-line argument. The process exits with code 2.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use etched_cli::urls::{Scheme, Url};
+use etched_command_line::urls::{Scheme, Url};
 
 use crate::flags::{Flag, Kind};
 use crate::values::{Allowed, Value, ValueOrigin, Values};

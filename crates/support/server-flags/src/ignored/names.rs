@@ -1,6 +1,6 @@
 //! Finds the setting that a variable or a config file key stands for, although it is misplaced, misspelled or obsolete.
 
-use etched_cli::spelling::nearest;
+use etched_command_line::spelling::nearest;
 
 use crate::flags::{self, Flag, old_etcd};
 

@@ -149,10 +149,10 @@ fn harmless_ignored_settings_and_common_configurations_start() {
         ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379 ETCD_ADVERTISE_CLIENT_URLS=http://127.0.0.1:2379";
     let of_others = "ETCD_PORT=tcp://10.0.0.1:2379 ETCD_CLIENT_SERVICE_HOST=10.0.0.1 ETCD_CORES=4 ETCD_URL_FILE=u \
         ETCDCTL_CACERT=ca ETCDCTL_CERT_FILE=c ETCD_CLIENT_CERT_PATH=/c ETCD_UNSUPPORTED_ARCH=arm64";
-    let kubeadm = include_str!("../../../../packaging/kubeadm-etcd.yaml");
+    let kubeadm = include_str!("../../../../../packaging/kubeadm-etcd.yaml");
     let kubeadm = kubeadm.lines().filter_map(|line| line.trim().strip_prefix("- --"));
     let kubeadm: String = kubeadm.map(|flag| format!(" --{flag}")).collect();
-    let packaged = include_str!("../../../../packaging/etched.env");
+    let packaged = include_str!("../../../../../packaging/etched.env");
     let packaged: Vec<_> = packaged.lines().filter(|line| !line.starts_with('#')).collect();
     let empty_sections = "cors:\ndiscovery-fallback: proxy\nproxy: 'off'\nclient-transport-security:\n  cert-file:\n  \
         client-cert-auth: false\n  auto-tls: false\npeer-transport-security:\n  allowed-cn:\n  ca-file: ''\n\

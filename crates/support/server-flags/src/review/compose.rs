@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use etched_cli::go_values::io_reason;
+use etched_command_line::go_values::io_reason;
 
 use super::invocation::Invocation;
 use super::words::{base_name, is_server};

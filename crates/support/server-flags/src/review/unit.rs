@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use etched_cli::go_values::io_reason;
+use etched_command_line::go_values::io_reason;
 
 use super::invocation::Invocation;
 use super::words::base_name;

@@ -3,7 +3,7 @@
 use std::io::Read as _;
 use std::path::Path;
 
-use etched_cli::go_values::io_reason;
+use etched_command_line::go_values::io_reason;
 
 use super::words::{self, is_server};
 use crate::environment::Environment;

@@ -15,8 +15,8 @@ use super::{Logging, Settings, SettingsError, Urls};
 use crate::initial_cluster::InitialCluster;
 use crate::text::decode_lossy;
 use crate::values::{Allowed, ValueOrigin, Values};
-use etched_cli::go_values::GoDuration;
-use etched_cli::urls::{Url, join};
+use etched_command_line::go_values::GoDuration;
+use etched_command_line::urls::{Url, join};
 use etched_logging::{AuditOptions, Format, Level, Output, Rotation};
 
 const WATCH_PROGRESS_MIN: Duration = Duration::from_millis(100);

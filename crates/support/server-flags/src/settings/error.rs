@@ -1,7 +1,7 @@
 //! Errors for invalid settings. They use etcd's message where etcd has one.
 
-use etched_cli::go_values::{GoDuration, ValueError, quote};
-use etched_cli::urls::{Url, join};
+use etched_command_line::go_values::{GoDuration, ValueError, quote};
+use etched_command_line::urls::{Url, join};
 use etched_logging::OutputError;
 
 /// A setting, or a combination of settings, that prevents startup.

@@ -18,7 +18,7 @@ use etched_client::srv::dns::DnsDiscovery;
 use etched_settings::Config;
 
 use crate::values::Values;
-use etched_cli::urls::Url;
+use etched_command_line::urls::Url;
 use etched_logging::{Format, Level, Output, Rotation};
 
 pub use build::logging;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tracing::warn;
 
 use etched_authentication::{JwtOptions, TokenKind};
-use etched_cli::go_values::GoDuration;
+use etched_command_line::go_values::GoDuration;
 
 /// The default TTL of a JWT.
 const TTL_DEFAULT: Duration = Duration::from_secs(5 * 60);

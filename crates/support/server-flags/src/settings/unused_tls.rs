@@ -3,7 +3,7 @@
 //! A port may have listeners with and without TLS. A member may also have peer certificates but no TLS listener: it
 //! needs them to reach the other members while a cluster moves to TLS.
 
-use etched_cli::urls::{Scheme, Url};
+use etched_command_line::urls::{Scheme, Url};
 
 use super::Settings;
 use super::error::SettingsError;

@@ -9,7 +9,7 @@ use super::build::{auto_compaction, tls_version};
 use super::error::SettingsError;
 use crate::flags::FlagSupport;
 use crate::values::Values;
-use etched_cli::urls::{Scheme, Url};
+use etched_command_line::urls::{Scheme, Url};
 use etched_settings::{Gate, Tls};
 use etched_tls::Version as TlsVersion;
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use axum::Router;
 use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
-use etched_exposition::Family;
+use etched_prometheus::Family;
 use tokio::net::TcpListener;
 
 use super::active_timeline::ActiveTimeline;

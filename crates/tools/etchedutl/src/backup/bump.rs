@@ -4,7 +4,7 @@
 //! skip events without an error.
 
 use etched_backup::Backup;
-use etched_cli::cobra::{Flag, ParsedArguments};
+use etched_command_line::cobra::{Flag, ParsedArguments};
 
 use crate::Failure;
 use crate::restore as directory;

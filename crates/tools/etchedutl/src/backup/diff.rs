@@ -3,8 +3,8 @@
 use std::env::temp_dir;
 
 use etched_backup::{Backup, KeyRange, View, differences};
-use etched_cli::cobra::{ArgumentError, ParsedArguments};
-use etched_cli::flags;
+use etched_command_line::cobra::{ArgumentError, ParsedArguments};
+use etched_command_line::flags;
 use jiff::ZonedDateTime;
 
 use super::last_changes::LastChanges;

@@ -3,7 +3,7 @@
 use std::env::temp_dir;
 
 use etched_backup::{Backup, Change, Error, KeyRange, KeyValue, Timeline, View};
-use etched_cli::cobra::{ArgumentError, FlagSpec, ParsedArguments};
+use etched_command_line::cobra::{ArgumentError, FlagSpec, ParsedArguments};
 use serde_json::json;
 
 use super::moment::message;

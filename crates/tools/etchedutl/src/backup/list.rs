@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::fmt::Write as _;
 
 use etched_backup::{Base, Millis, Timeline};
-use etched_cli::cobra::ParsedArguments;
+use etched_command_line::cobra::ParsedArguments;
 use serde_json::{Value, json};
 
 use super::moment::clock_overlap_warning;

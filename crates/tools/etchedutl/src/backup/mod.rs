@@ -24,9 +24,9 @@ use std::fs::File;
 use std::io::Read as _;
 
 use etched_backup::{Backup, Encryption, Millis, Repository};
-use etched_cli::cobra::{ArgumentError, Flag, FlagSpec, FlagType as _, ParsedArguments};
-use etched_cli::flags;
-use etched_cli::go_values::io_reason;
+use etched_command_line::cobra::{ArgumentError, Flag, FlagSpec, FlagType as _, ParsedArguments};
+use etched_command_line::flags;
+use etched_command_line::go_values::io_reason;
 use jiff::Timestamp;
 
 use crate::Failure;

@@ -3,8 +3,8 @@
 use std::env::temp_dir;
 
 use etched_backup::{AbandonedTimeline, Backup, Error, Millis, PointInTime, Timeline};
-use etched_cli::cobra::ParsedArguments;
-use etched_cli::flags;
+use etched_command_line::cobra::ParsedArguments;
+use etched_command_line::flags;
 use etched_status::shell_quote;
 use jiff::ZonedDateTime;
 

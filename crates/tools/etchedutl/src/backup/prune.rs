@@ -1,8 +1,8 @@
 //! `etchedutl backup prune`.
 
 use etched_backup::{Error, Pruned, Retention, prune};
-use etched_cli::cobra::ParsedArguments;
-use etched_cli::flags;
+use etched_command_line::cobra::ParsedArguments;
+use etched_command_line::flags;
 use serde_json::json;
 
 use super::{FROM, is_json, with_backup};

@@ -10,8 +10,8 @@ use etched_backup::{
     Difference, Error, HistoryRetention, KeyRange, KeysPlan, KeysRestored, RestoreError, Restored,
     TargetServer, UNKNOWN_TTL, View, cluster_id, restore, restore_keys, restore_snapshot,
 };
-use etched_cli::cobra::{Flag, FlagSpec, ParsedArguments};
-use etched_cli::flags;
+use etched_command_line::cobra::{Flag, FlagSpec, ParsedArguments};
+use etched_command_line::flags;
 use serde_json::json;
 
 use super::bump;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use etched_backup::{Encryption, Settings};
-use etched_cli::cobra::{Flag, FlagSpec, ParsedArguments};
-use etched_cli::flags;
-use etched_cli::go_values::GoDuration;
+use etched_command_line::cobra::{Flag, FlagSpec, ParsedArguments};
+use etched_command_line::flags;
+use etched_command_line::go_values::GoDuration;
 
 use super::{key_file, prune, required};
 use crate::Failure;

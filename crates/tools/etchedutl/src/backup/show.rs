@@ -5,8 +5,8 @@ use std::io::{self, Write as _};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use etched_backup::{Difference, KeyValue, Millis, View};
-use etched_cli::cobra::ParsedArguments;
-use etched_cli::flags;
+use etched_command_line::cobra::ParsedArguments;
+use etched_command_line::flags;
 use etched_console::{differing_lines, is_secret, masked, masked_differing_lines, readable};
 use serde_json::json;
 

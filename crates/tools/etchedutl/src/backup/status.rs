@@ -3,9 +3,9 @@
 use std::time::SystemTime;
 
 use etched_backup::{CheckDepth, Health, Millis, health};
-use etched_cli::cobra::ParsedArguments;
-use etched_cli::flags;
-use etched_cli::go_values::GoDuration;
+use etched_command_line::cobra::ParsedArguments;
+use etched_command_line::flags;
+use etched_command_line::go_values::GoDuration;
 use serde_json::json;
 
 use super::moment::abandoned_message;

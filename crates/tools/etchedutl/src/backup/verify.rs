@@ -6,8 +6,8 @@ use etched_backup::{
     Backup, Error, Gap, GapKind, Millis, Span, Timeline, Verified, VerifyError,
     uncertain_auth_ranges, verify, verify_base, verify_timeline,
 };
-use etched_cli::cobra::{FlagSpec, ParsedArguments};
-use etched_cli::flags;
+use etched_command_line::cobra::{FlagSpec, ParsedArguments};
+use etched_command_line::flags;
 use serde_json::json;
 
 use super::list::shown_pauses;

@@ -6,7 +6,7 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::Path;
 
-use etched_cli::go_values::io_reason;
+use etched_command_line::go_values::io_reason;
 
 use crate::Failure;
 

@@ -16,8 +16,8 @@ mod tests;
 
 use std::path::Path;
 
-use etched_cli::cobra::{Flag, ParsedArguments};
-use etched_cli::flags;
+use etched_command_line::cobra::{Flag, ParsedArguments};
+use etched_command_line::flags;
 use etched_status::shell_quote;
 
 use crate::Failure;

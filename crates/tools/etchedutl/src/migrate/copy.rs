@@ -9,8 +9,8 @@ use crate::Failure;
 use crate::access::client_config_for;
 use crate::output::Format;
 use crate::{restore, sanitize};
-use etched_cli::cobra::{ArgumentError, ParsedArguments};
-use etched_cli::flags;
+use etched_command_line::cobra::{ArgumentError, ParsedArguments};
+use etched_command_line::flags;
 
 flags! {
     pub(crate) FROM = "from", String, "",

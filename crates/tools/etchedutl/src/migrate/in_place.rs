@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use etched_cli::cobra::ParsedArguments;
-use etched_cli::flags;
+use etched_command_line::cobra::ParsedArguments;
+use etched_command_line::flags;
 use etched_datadir::etcd_release::Release;
 use etched_datadir::in_place::{InPlaceOutcome, convert};
 use serde_json::json;

@@ -18,16 +18,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etched_cli::cobra::{ArgumentError, FlagSpec, ParsedArguments};
-use etched_cli::flags;
-use etched_cli::go_values::io_reason;
-use etched_config::review::Directory;
+use etched_command_line::cobra::{ArgumentError, FlagSpec, ParsedArguments};
+use etched_command_line::flags;
+use etched_command_line::go_values::io_reason;
 use etched_datadir::etcd_release::Release;
 use etched_datadir::export::{Export, Exported, export_for};
 use etched_datadir::offline::{Offline, free_beside, store_file};
 use etched_datadir::paths::Paths;
 use etched_datadir::progress::Progress;
 use etched_datadir::takeover::{EtcdDirectory, check as check_take_over};
+use etched_server_flags::review::Directory;
 
 use crate::data_dir::require_store;
 use crate::output::Format;

@@ -6,11 +6,11 @@
 use std::io::{IsTerminal as _, Write as _};
 use std::path::PathBuf;
 
-use etched_cli::cobra::ParsedArguments;
-use etched_cli::flags;
-use etched_config::review::{Directory, MemberSettings, Review};
+use etched_command_line::cobra::ParsedArguments;
+use etched_command_line::flags;
 use etched_datadir::etcd_release::Release;
 use etched_recover::rehearsal::{Differences, Inconclusive, Rehearsal, RehearsalReport, rehearse};
+use etched_server_flags::review::{Directory, MemberSettings, Review};
 use etched_system::shell_quote;
 use serde_json::{Value, json};
 

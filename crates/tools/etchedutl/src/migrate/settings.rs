@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use etched_cli::cobra::ParsedArguments;
-use etched_cli::flags;
-use etched_config::review::{self, Directory, MoveCheck, Review};
+use etched_command_line::cobra::ParsedArguments;
+use etched_command_line::flags;
 use etched_member::start::preflight::check_move;
+use etched_server_flags::review::{self, Directory, MoveCheck, Review};
 
 use crate::Failure;
 

@@ -6,8 +6,8 @@
 use std::path::PathBuf;
 
 use etched_backup::{Backup, Error, KeyRange, Repository, Span, Timeline, block_on};
-use etched_cli::cobra::ParsedArguments;
-use etched_cli::flags;
+use etched_command_line::cobra::ParsedArguments;
+use etched_command_line::flags;
 use etched_recover::Directory;
 use etched_system::shell_quote;
 use jiff::Timestamp;

@@ -12,8 +12,8 @@ mod report;
 
 use std::path::PathBuf;
 
-use etched_cli::cobra::{Flag, FlagSpec, ParsedArguments};
-use etched_cli::flags;
+use etched_command_line::cobra::{Flag, FlagSpec, ParsedArguments};
+use etched_command_line::flags;
 use etched_recover::{Comparison, Directory, ReadError, RecoverError, compare};
 
 use crate::output::Format;

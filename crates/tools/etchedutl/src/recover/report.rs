@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use etched_cli::go_values::with_go_error_texts;
+use etched_command_line::go_values::with_go_error_texts;
 use etched_recover::{
     Alarm, Comparison, Directory, Incomparable, MemberId, MemberRole, Note, Software,
 };

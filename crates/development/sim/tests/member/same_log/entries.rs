@@ -5,9 +5,9 @@
 //! and etched to check their effects. Here the entries only need to exercise a lot of code.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use etched_auth_store::Caller;
 use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_fuzz::Rng;
+use etched_permissions::Caller;
 use etched_proto::etcdserverpb::{self as pb, compare::TargetUnion, request_op::Request as Op};
 use etched_proto::{authpb, membershippb};
 use etched_wal::{Entry, EntryKind};

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use etched_apply::error::Error;
-use etched_auth_store::Action;
 use etched_authentication::Credentials;
 use etched_cluster::member::Member;
 use etched_member::cluster::member_changes;
 use etched_member::repair::help::promote;
 use etched_member::state::member::MemberState;
+use etched_permissions::Action;
 use etched_proto::etcdserverpb as pb;
 use etched_transport::peer_urls;
 use tonic::Request;

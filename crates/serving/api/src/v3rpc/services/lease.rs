@@ -7,7 +7,6 @@ use etched_apply::error::Error;
 use etched_apply::quota;
 use etched_apply::raft_request::RequestKind;
 use etched_apply::response::ApplyResponse;
-use etched_auth_store::{Action, Caller, LeaseKeys};
 use etched_authentication::{Auth, Credentials};
 use etched_member::auth::callers::Authorizer;
 use etched_member::cluster::leader::{self, rights};
@@ -15,6 +14,7 @@ use etched_member::leases::table::Leases;
 use etched_member::lifecycle::Lifecycle;
 use etched_member::raft::interface::handle::RaftHandle;
 use etched_member::state::reads::Reads;
+use etched_permissions::{Action, Caller, LeaseKeys};
 use etched_proto::etcdserverpb as pb;
 use prost::Message;
 use tonic::Status;
@@ -140,8 +140,8 @@ impl LeaseKeys for ResponseKeys<'_> {
     fn try_for_each_key(
         &self,
         _: i64,
-        check: &mut dyn FnMut(&[u8]) -> Result<(), etched_auth_store::Error>,
-    ) -> Result<(), etched_auth_store::Error> {
+        check: &mut dyn FnMut(&[u8]) -> Result<(), etched_permissions::Error>,
+    ) -> Result<(), etched_permissions::Error> {
         self.0.iter().try_for_each(|key| check(key))
     }
 }

@@ -13,10 +13,10 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use etched_apply::error::Error;
-use etched_auth_store::Action;
 use etched_authentication::Credentials;
 use etched_member::spans;
 use etched_mvcc::{Chunk, FIRST_CHUNK_KEYS, RangeStream, check};
+use etched_permissions::Action;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::raw::{RawRangeResponse, Wire};
 use http::{Request, Response};

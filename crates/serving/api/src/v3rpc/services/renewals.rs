@@ -15,7 +15,6 @@ use std::task::Poll;
 use std::time::Duration;
 
 use etched_apply::error::Error;
-use etched_auth_store::Action;
 use etched_authentication::Credentials;
 use etched_member::auth::callers::Authorizer;
 use etched_member::leases::stream::{Renewals, Renewed};
@@ -23,6 +22,7 @@ use etched_member::lifecycle::{Impairment, Lifecycle, Phase};
 use etched_member::spans;
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
+use etched_permissions::Action;
 use etched_proto::etcdserverpb as pb;
 use http::{Request, Response};
 use tokio::task::coop::unconstrained;

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use etched_apply::error::Error;
 use etched_apply::raft_request::RequestKind;
 use etched_apply::response::{ApplyResponse, Outcome};
-use etched_auth_store::Action;
 use etched_authentication::{Credentials, HasCredentials};
 use etched_member::lifecycle::Phase;
+use etched_permissions::Action;
 use etched_proto::raw::{
     RawDeleteRangeResponse, RawPutResponse, RawRangeResponse, RawResponseOp, RawTxnResponse,
 };
