@@ -105,7 +105,8 @@ fn files(filters: &[String]) -> Result<String, String> {
 fn packages(files: &str) -> BTreeSet<String> {
     let mut arguments = BTreeSet::new();
     for file in files.lines() {
-        let name = file.split('/').nth(1).unwrap_or_default();
+        let directories = file.split('/').take_while(|part| !["src", "tests"].contains(part));
+        let name = directories.last().unwrap_or_default();
         arguments.insert(format!("--package=etched-{name}").replace("etched-etched", "etched"));
         let tests = if file.ends_with("/tests/fuzz.rs") { "--test=fuzz" } else { "--lib" };
         arguments.insert(tests.to_owned());

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -193,15 +193,22 @@ fn time() -> Option<Duration> {
 fn save_failing_input(name: &str, input: &[u8]) -> String {
     let mut hasher = DefaultHasher::new();
     input.hash(&mut hasher);
-    // Tests run in their crate's directory, which is two levels below the workspace root.
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or("../../target".into(), PathBuf::from);
-    let directory = target.join("fuzz").join(name);
+    let directory = failures_directory(name);
     let path = directory.join(format!("{:016x}", hasher.finish()));
     let written = std::fs::create_dir_all(&directory).and_then(|()| std::fs::write(&path, input));
     match written {
-        Ok(()) => path.display().to_string().replace("../../", ""),
+        Ok(()) => path.display().to_string(),
         Err(error) => format!("{} (not written: {error})", input.escape_ascii()),
     }
+}
+
+/// The directory for the failing inputs of the target `name`.
+fn failures_directory(name: &str) -> PathBuf {
+    let crates =
+        Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().find(|path| path.ends_with("crates"));
+    let default = crates.expect("this crate is below `crates`").with_file_name("target");
+    let target = std::env::var_os("CARGO_TARGET_DIR").map_or(default, PathBuf::from);
+    target.join("fuzz").join(name)
 }
 
 /// Aborts the process when one input exceeds its timeout.
@@ -295,9 +302,7 @@ mod tests {
             });
         });
         assert_eq!(message, "found it");
-        let directory =
-            std::env::var_os("CARGO_TARGET_DIR").map_or("../../target".into(), PathBuf::from);
-        let directory = directory.join("fuzz/self-panic");
+        let directory = failures_directory("self-panic");
         assert!(std::fs::read_dir(&directory).unwrap().count() > 0);
         std::fs::remove_dir_all(directory).unwrap();
     }
@@ -311,9 +316,7 @@ mod tests {
             });
         });
         assert!(message.contains("bytes allocated"), "{message}");
-        let directory =
-            std::env::var_os("CARGO_TARGET_DIR").map_or("../../target".into(), PathBuf::from);
-        std::fs::remove_dir_all(directory.join("fuzz/self-memory")).unwrap();
+        std::fs::remove_dir_all(failures_directory("self-memory")).unwrap();
     }
 
     #[test]
