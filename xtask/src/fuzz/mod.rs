@@ -4,10 +4,10 @@
 //! cargo xtask fuzz                        each target for a minute
 //! cargo xtask fuzz --minutes 30 segments  those whose name begins with `fuzzed_segments`, half an hour each
 //! ```
-//! A target is any test whose name begins with `fuzzed_`; `crates/development/fuzz` drives it. Overflows and debug assertions count
-//! as failures. A failing input is saved under `target/fuzz`. After fixing the bug, move the input to the crate's
-//! `corpus` directory. Each target's input count and coverage are recorded in `docs/fuzz.tsv`. Only the crates that
-//! contain the selected targets are built.
+//! A target is any test whose name begins with `fuzzed_`; `crates/development/fuzz` drives it. Overflows and debug
+//! assertions count as failures. A failing input is saved under `target/fuzz`. After fixing the bug, move the input to
+//! the crate's `corpus` directory. Each target's input count and coverage are recorded in `docs/fuzz.tsv`. Only the
+//! crates that contain the selected targets are built.
 
 mod coverage;
 mod record;
