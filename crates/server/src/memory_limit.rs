@@ -50,11 +50,6 @@ pub(crate) fn report(config: &Config, budgets: Budgets, network_threads: usize) 
         "network-threads" = network_threads,
         "requests-bytes" = budgets.requests,
         "answers-bytes" = budgets.responses,
-        // The next three values are parts of the response budget. The part for read responses is shared by responses
-        // that are built in windows and by complete responses, so the first two values both include that part.
-        "windows-bytes" = budgets.read_responses(),
-        "whole-answers-bytes" = budgets.read_responses() + budgets.write_responses(),
-        "unsent-bytes" = budgets.unsent(),
         "unstored-bytes" = budgets.unstored,
         "cache-bytes" = config.cache_bytes,
         "log-bytes" = budgets.log,
