@@ -14,7 +14,7 @@ BUILT = ROOT / "target" / "machine"
 RUN = BUILT / "run"
 SERVER = Path(os.environ.get("ETCHED_BIN", ROOT / "target" / "tested" / "etched")).resolve()
 # The release from which the package and the chart are upgraded.
-RELEASE = "8e1ac7e87051"
+RELEASE = "a3950096565c"
 # Seconds after which a wait fails. An emulated processor on a busy host is very slow.
 TIMEOUT = 900
 
