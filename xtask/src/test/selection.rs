@@ -62,7 +62,9 @@ fn command(name: &str, file: &TextFile) -> Command {
             None => (file.path.split("/tests/").next().unwrap_or_default(), "--test=*"),
         };
         let manifest = format!("--manifest-path={package}/Cargo.toml");
-        return tools::cargo(&["test", "--locked", &manifest, targets, name]);
+        let mut test = tools::cargo(&["test", "--locked", &manifest, targets, name]);
+        test.args((package == "xtask").then_some("--features=codegen"));
+        return test;
     }
     if directory == "compat-tests/python" {
         let suite = if file_name.starts_with("test_aetcd") { "aetcd" } else { "etcd3" };
@@ -70,13 +72,20 @@ fn command(name: &str, file: &TextFile) -> Command {
     }
     let pattern = format!("^{name}$");
     let inside = directory.strip_prefix("compat-tests/");
-    match SUITES.iter().find(|(directory, _)| Some(*directory) == inside) {
-        Some(_) if file.text.starts_with("//go:build whole") => {
-            stages::suites(&["--only", &pattern, "kube"])
+    let suite = SUITES.iter().find(|(directory, _)| Some(*directory) == inside);
+    let tag = file.text.lines().next().and_then(|line| line.strip_prefix("//go:build "));
+    let suite = match (suite.map(|(_, suite)| *suite), tag) {
+        (None, Some("load")) => {
+            return stages::go_test(directory, &["-tags=load", "-run", &pattern]);
         }
-        Some((_, suite)) => stages::suites(&["--only", &pattern, suite]),
-        None => stages::go_test(directory, &["-run", &pattern]),
-    }
+        (None, _) => return stages::go_test(directory, &["-run", &pattern]),
+        (Some("kube-apiserver"), Some("whole")) => "kube",
+        (Some("kube-apiserver"), Some("load")) => "kube-load",
+        (Some("console"), Some("load")) => "console-load",
+        (Some("operator"), Some("load")) => "soak",
+        (Some(suite), _) => suite,
+    };
+    stages::suites(&["--only", &pattern, suite])
 }
 
 #[cfg(test)]
@@ -91,6 +100,7 @@ mod tests {
             file("crates/a/tests/all/b.rs", "#[test]\nfn whole() {}\n"),
             file("compat-tests/long/faults/a_test.go", "func TestA(t *testing.T) {\n}\n"),
             file("compat-tests/support/relay/a_test.go", "func TestB(t *testing.T) {\n}\n"),
+            file("compat-tests/kube/a_test.go", "//go:build load\nfunc TestD(t *testing.T) {\n}\n"),
             file("compat-tests/python/test_aetcd.py", "def test_c():\n    pass\n"),
         ];
         for (name, expected) in [
@@ -98,6 +108,7 @@ mod tests {
             ("whole", "test --locked --manifest-path=crates/a/Cargo.toml --test=* whole"),
             ("TestA", "--only ^TestA$ faults"),
             ("TestB", "test -v -count=1 -p=1 -run ^TestB$"),
+            ("TestD", "--only ^TestD$ kube-load"),
             ("test_c", "--only test_c aetcd"),
         ] {
             let commands = commands_for(name, &files).unwrap();
