@@ -122,7 +122,7 @@ fn third_party_crates_log_only_warnings_and_above() {
     assert_eq!(lines.len(), 2);
     assert_eq!(lines[0]["msg"], "warn");
     assert_eq!(lines[1]["keys"], Value::from(vec!["no-such-key"]));
-    assert!(lines[1]["caller"].as_str().unwrap().starts_with("config/config_file.rs:"));
+    assert!(lines[1]["caller"].as_str().unwrap().starts_with("server-flags/config_file.rs:"));
 }
 
 #[test]
