@@ -64,6 +64,8 @@ pub struct ConnectionBudget {
     used: AtomicUsize,
     /// The sum of the closed accounts. Their memory is freed only once their tasks have run.
     closing: AtomicUsize,
+    /// The address that held the most when connections were last closed.
+    heaviest: Mutex<Option<IpAddr>>,
     /// The accounts by their numbers, which increase.
     accounts: Mutex<BTreeMap<u64, Weak<AccountState>>>,
 }
@@ -74,6 +76,7 @@ impl ConnectionBudget {
             bytes,
             used: AtomicUsize::new(0),
             closing: AtomicUsize::new(0),
+            heaviest: Mutex::default(),
             accounts: Mutex::default(),
         })
     }
@@ -134,6 +137,7 @@ impl ConnectionBudget {
             number: account.number,
         });
         let Some(address) = ranked.last().map(|(account, _)| account.address) else { return };
+        *self.heaviest.lock() = address;
         let mut closed = 0;
         while self.used() > self.bytes - self.bytes / 16
             && let Some((account, _)) = ranked.pop()
@@ -141,6 +145,15 @@ impl ConnectionBudget {
             account.close();
             closed += 1;
         }
+        self.log_closed(closed, address);
+    }
+
+    /// Whether closed connections still hold much memory, and `address` was the cause.
+    fn is_flooded_from(&self, address: Option<IpAddr>) -> bool {
+        self.closing.load(Ordering::Relaxed) > self.bytes / 16 && *self.heaviest.lock() == address
+    }
+
+    fn log_closed(&self, closed: usize, address: Option<IpAddr>) {
         tracing::warn!(
             closed,
             "remote-addr" = address.map(|address| address.to_string()),
@@ -193,8 +206,9 @@ impl AccountState {
     fn update(&self, change: impl FnOnce(&mut Usage)) {
         let mut usage = self.usage.lock();
         let before = usage.total();
+        let calls_before = usage.calls;
         change(&mut usage);
-        let Usage { is_closed, buffers, .. } = *usage;
+        let Usage { is_closed, buffers, calls, .. } = *usage;
         let sum = if is_closed { &self.budget.closing } else { &self.budget.used };
         let Some(growth) = usage.total().checked_sub(before) else {
             sum.fetch_sub(before - usage.total(), Ordering::Relaxed);
@@ -207,9 +221,10 @@ impl AccountState {
         }
         // Hundreds of tasks may each fill a buffer before a closed connection has its turn. Only the running task can
         // free memory at once.
-        let is_behind = self.budget.closing.load(Ordering::Relaxed) > self.budget.bytes / 16;
-        if is_behind && growth.max(buffers) >= LIGHT_BYTES {
+        let is_large = buffers >= LIGHT_BYTES || calls >= calls_before + LIGHT_BYTES;
+        if is_large && self.budget.is_flooded_from(self.address) {
             self.close();
+            self.budget.log_closed(1, self.address);
         } else {
             self.budget.make_room(self);
         }
@@ -450,6 +465,14 @@ mod tests {
         drop((first_unread, third_unread));
         let _fourth_unread = fourth.buffer(13 * MIB);
         assert_eq!([&second, &fourth].map(Account::is_closed), [true, false]);
+    }
+
+    #[test]
+    fn large_buffer_from_another_address_does_not_close_its_connection() {
+        let budget = ConnectionBudget::new(64 * MIB);
+        let [first, second, other] = [1, 1, 2].map(|host| open(&budget, host));
+        let _unread = [first.buffer(20 * MIB), second.buffer(19 * MIB), other.buffer(13 * MIB)];
+        assert_eq!([&first, &second, &other].map(Account::is_closed), [true, true, false]);
     }
 
     #[test]

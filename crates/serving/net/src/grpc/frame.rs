@@ -221,6 +221,11 @@ impl MessageReader {
         self.body.pause();
     }
 
+    /// Whether the messages come from the JSON gateway.
+    pub const fn is_from_gateway(&self) -> bool {
+        self.body.is_from_gateway()
+    }
+
     /// Whether the client ended the request stream in the middle of a message.
     pub fn is_truncated(&self) -> bool {
         self.ended && self.buffer.len() >= PREFIX_LEN

@@ -26,6 +26,7 @@ use etched_permissions::Action;
 use etched_proto::etcdserverpb as pb;
 use http::{Request, Response};
 use tokio::task::coop::unconstrained;
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
@@ -37,8 +38,10 @@ use crate::v3rpc::responses::response_stream::{self, Disconnected, ResponseStrea
 use etched_net::grpc::{Body, GrpcRequestBody, MessageReader, Method, take_turn};
 use etched_net::origin::CallContext;
 
-/// Maximum number of renewals in one batch. A full batch occupies the thread for less than a millisecond, even in JSON.
-const BATCH_MAX: usize = 128;
+/// Maximum number of renewals in one batch. A full batch occupies the thread for less than a millisecond.
+const BATCH_MAX: usize = 2048;
+/// The same for JSON, which takes longer to decode.
+const JSON_BATCH_MAX: usize = 128;
 /// The memory of a pending renewal and its response.
 const RENEWAL_BYTES: usize = 192;
 /// Shutdown does not end a stream that is younger than this, because many clients open a stream for each renewal. An
@@ -87,6 +90,7 @@ async fn run(
     let mut api = frontend.latest();
     let mut next_run = Box::pin(frontend.serving_after(api.run));
     let mut renewals = Renewals::new(Arc::clone(&api.member));
+    let batch_max = if reader.is_from_gateway() { JSON_BATCH_MAX } else { BATCH_MAX };
     let mut ids = Vec::new();
     let mut renewed = Vec::new();
     let mut end = None;
@@ -105,7 +109,7 @@ async fn run(
         frontend.draining.closed().await;
     });
     while end.is_none() || !renewals.is_empty() {
-        let max_ids = if end.is_none() { renewals.capacity().min(BATCH_MAX) } else { 0 };
+        let max_ids = if end.is_none() { renewals.capacity().min(batch_max) } else { 0 };
         let waits_since = renewals.waits_since().filter(|_| client == Client::Go);
         let mut next_api = None;
         tokio::select! {
@@ -146,9 +150,14 @@ async fn run(
                 if connection.account.is_closed() {
                     return Err(Error::Stopped.into());
                 }
-                if ids.len() == BATCH_MAX {
-                    // More requests may be waiting, but let the other tasks on this thread run first.
-                    Box::pin(take_turn()).await;
+                if ids.len() == batch_max {
+                    // More requests may be waiting, but let the other tasks on this thread run first. Only JSON queues
+                    // behind large responses, as its own responses do anyway.
+                    if reader.is_from_gateway() {
+                        Box::pin(take_turn()).await;
+                    } else {
+                        yield_now().await;
+                    }
                 }
             }
         }
