@@ -154,7 +154,7 @@ impl Api {
             ("watch streams", self.watch_streams.load(Ordering::Relaxed)),
             ("lock keys", self.held_keys.count()),
             ("lock calls", self.locking.receiver_count()),
-            ("connection budget", self.connection_budget.used()),
+            ("connections' memory", self.connection_budget.used()),
             ("connections", self.draining.receiver_count()),
         ];
         loads.into_iter().filter(|(_, load)| *load > 0).map(|(name, _)| name).collect()
