@@ -15,7 +15,7 @@ import (
 const conditionMap = "testdata/conditions.txt"
 
 // serverCrates can log while a member runs. The other crates belong to tools, or log only during startup.
-var serverCrates = regexp.MustCompile(`^(\w+/)?(api|apply|audit|authentication|cluster|consensus|member|net|server|storage|tls|transport|wal)/`)
+var serverCrates = regexp.MustCompile(`^(\w+/)?(api|apply|audit|authentication|cluster|consensus|member|net|server|storage|system|tls|transport|wal)/`)
 
 type definedCondition struct{ name, severity, manual string }
 

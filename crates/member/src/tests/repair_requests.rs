@@ -174,7 +174,7 @@ fn rejected_join_leaves_the_membership_unchanged() {
             Refusal::OtherToken
         );
         assert_eq!(refusal(2, &|request| request.nonce += 1).await, other_process(2));
-        assert_eq!(refusal(2, &|request| request.ticket = None).await, other_process(2));
+        assert_eq!(refusal(2, &|request| request.ticket = None).await, Refusal::NoTicket);
         assert_eq!(refusal(4, &|request| request.name = "m2".to_owned()).await, moved);
         assert_eq!(refusal(4, &|request| request.former = Some(caller(2))).await, moved);
         assert_eq!(refusal(1, &|_| ()).await, Refusal::StillConnected(1));
