@@ -12,10 +12,11 @@ use std::{
 use etched_failpoints::{Failpoint, hit};
 use etched_mvcc::Revision;
 use redb::{
-    Database, ReadableDatabase, StorageBackend, TableDefinition, TableError, WriteTransaction,
+    Database, ReadableDatabase, ReadableTable, TableDefinition, TableError, WriteTransaction,
 };
 
 use crate::{
+    backend::{ForRedb, StorageBackend},
     codec::{self, FORMAT_KEY, FileState, INDEX_KEY, INTERNAL_TABLE, RevisionKey, STATE_KEY},
     device::{Device, EarlySyncs},
     encoded::NewRecord,
@@ -160,7 +161,7 @@ impl OpenFile {
         let pages = backend.checker();
         let db = Database::builder()
             .set_cache_size(options.cache_bytes)
-            .create_with_backend(backend)
+            .create_with_backend(ForRedb { file: Box::new(backend) })
             .map_err(|error| guard.redb("open it", error))?;
         Ok(Self {
             db: Some(db),

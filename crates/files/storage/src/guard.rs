@@ -109,7 +109,9 @@ impl ErrorGuard {
     pub(crate) fn redb(&self, action: &'static str, error: impl Into<redb::Error>) -> Error {
         let file = self.file();
         match error.into() {
-            redb::Error::DatabaseAlreadyOpen => Error::InUse { file },
+            redb::Error::DatabaseAlreadyOpen | redb::Error::LockProtocolMismatch => {
+                Error::InUse { file }
+            }
             redb::Error::Io(source) if source.kind() == io::ErrorKind::InvalidData => {
                 self.damaged(source.to_string())
             }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use etched_mvcc::{RecordsError, Revision, SavedIndex, VisitPart};
 use prost::encoding::decode_varint;
-use redb::{ReadOnlyTable, ReadableDatabase};
+use redb::{ReadOnlyTable, ReadableDatabase, ReadableTable};
 
 use crate::codec;
 use crate::error::Result;

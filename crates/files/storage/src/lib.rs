@@ -38,6 +38,7 @@
 //! | `replace` | the renames that replace an open file, and the recovery from a crash between them |
 //! | `retired` | gradually frees the disk space of a replaced file |
 //! | `medium` | abstracts over where the file is stored: on disk or in memory |
+//! | `backend` | the interface of an open file, and its translation for redb |
 //! | `device` | a real disk: detects a cold page cache, and writes dirty blocks back in file order |
 //! | `prefetch` | warms the page cache with concurrent reads |
 //! | `pages` | holds a checksum of every page in memory, to detect corruption that hides rows |
@@ -49,6 +50,7 @@
 //! | `read_only` | opens a file without changing it |
 //! | `guard` | converts redb's errors and panics into one-line errors |
 
+mod backend;
 mod codec;
 mod compression;
 mod device;
@@ -81,6 +83,7 @@ mod trees;
 mod types;
 mod view;
 
+pub use backend::StorageBackend;
 pub use device::Device;
 pub use encoded::EncodedCommit;
 pub use error::{Error, Result};
@@ -89,8 +92,6 @@ pub use guard::describe_panic;
 pub use margin::release_margin;
 pub use medium::{DiskSpace, Medium, ReplacedFile};
 pub use parallel::run_on_two_threads;
-/// An open file of a [`Medium`]. This is redb's own trait.
-pub use redb::StorageBackend;
 pub use replace::{locate_store, undo_interrupted_replacement};
 pub use retired::RetiredFile;
 pub use storage::{COMMIT_BYTES, Defragmentation, IndexStatus, IndexWriter, Storage, record_bytes};

@@ -17,10 +17,10 @@ use std::{
 };
 
 use etched_system::{Displaced, PinnedPaths};
-use redb::StorageBackend;
 use rustix::fs::OFlags;
 
 use crate::{
+    backend::StorageBackend,
     device::Device,
     margin,
     replace::{self, directory, if_present},

@@ -20,8 +20,9 @@ use std::{
     sync::{Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
 };
 
-use redb::{BackendError, StorageBackend};
+use redb::BackendError;
 
+use crate::backend::StorageBackend;
 use crate::locks::locks_of;
 use crate::medium::{DiskSpace, FileMedium, Medium};
 
@@ -263,13 +264,12 @@ impl StorageBackend for Overlay {
 mod tests {
     use std::sync::Arc;
 
-    use redb::backends::InMemoryBackend;
-
     use super::*;
+    use crate::backend::MemoryFile;
 
     #[test]
     fn overlay_returns_writes_without_modifying_underlying_file() {
-        let below = InMemoryBackend::new();
+        let below = MemoryFile::new();
         below.set_len(10_000).unwrap();
         below.write(0, &[7; 10_000]).unwrap();
         let overlay = Overlay::new(Box::new(below)).unwrap();

@@ -17,9 +17,9 @@
 use std::cell::{Cell, RefCell};
 use std::io;
 
-use redb::StorageBackend;
 use twox_hash::XxHash3_128;
 
+use crate::backend::StorageBackend;
 use crate::page_count::PageUsage;
 use crate::prefetch;
 

@@ -260,7 +260,7 @@ impl View {
             let start = last.map_or(Unbounded, Excluded);
             let mut last_end = None;
             let mut buffers = Buffers::default();
-            for row in self.records.range::<Revision>((start, Unbounded)).map_err(failed)? {
+            for row in self.records.range((start, Unbounded)).map_err(failed)? {
                 let (key, stored) = row.map_err(failed)?;
                 let revision = key.value();
                 let stored = stored.value();
@@ -289,7 +289,7 @@ impl View {
     /// The highest record below `end`. Call inside [`ErrorGuard::run`].
     fn last_before(&self, end: Bound<Revision>) -> Result<Option<Revision>> {
         let failed = |error| self.file.guard.redb("read", error);
-        let row = self.records.range::<Revision>((Unbounded, end)).map_err(failed)?.next_back();
+        let row = self.records.range((Unbounded, end)).map_err(failed)?.next_back();
         Ok(row.transpose().map_err(failed)?.map(|(key, _)| key.value()))
     }
 

@@ -6,6 +6,7 @@
 //! write ──> dirty blocks ──sync──> Writeback: writes small batches in file order ──> fdatasync
 //! ```
 
+mod locked;
 mod read_times;
 mod writeback;
 
@@ -17,10 +18,10 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use redb::{StorageBackend, backends::FileBackend};
-
+use crate::backend::StorageBackend;
 use crate::locks::locks_of;
 use crate::trees::BLOCK;
+use locked::LockedFile;
 use read_times::ReadTimes;
 pub(crate) use writeback::EarlySyncs;
 use writeback::Writeback;
@@ -44,7 +45,7 @@ impl Device {
 
     pub(crate) fn backend(self: &Arc<Self>, file: File) -> io::Result<Box<dyn StorageBackend>> {
         let descriptor = file.as_raw_fd();
-        let file = FileBackend::new(file).map_err(|error| io::Error::other(error.to_string()))?;
+        let file = LockedFile::new(file)?;
         Ok(Box::new(DeviceFile {
             file,
             descriptor,
@@ -56,7 +57,7 @@ impl Device {
 
 #[derive(Debug)]
 struct DeviceFile {
-    file: FileBackend,
+    file: LockedFile,
     /// The raw descriptor of `file`, which owns it.
     descriptor: RawFd,
     device: Arc<Device>,

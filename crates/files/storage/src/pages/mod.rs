@@ -23,14 +23,13 @@ use std::{
     },
 };
 
-use redb::StorageBackend;
-
 pub(crate) use unchanged::UnchangedPages;
 pub(crate) use volume::VolumeFile;
 use write_behind::WriteBehind;
 
 pub(crate) use crate::trees::BLOCK;
 use crate::{
+    backend::StorageBackend,
     error::is_bad_sector,
     locks::locks_of,
     types::{CheckProgress, Options},
@@ -380,15 +379,15 @@ impl StorageBackend for ChecksummedBackend {
 
 #[cfg(test)]
 mod tests {
-    use redb::backends::InMemoryBackend;
 
     use super::*;
+    use crate::backend::MemoryFile;
 
     const PIECE: usize = 1 << 20;
 
     /// A backend that counts syncs and fails the one with the given number.
     #[derive(Debug)]
-    struct Counting(InMemoryBackend, Arc<AtomicUsize>, usize);
+    struct Counting(MemoryFile, Arc<AtomicUsize>, usize);
 
     impl StorageBackend for Counting {
         fn len(&self) -> io::Result<u64> {
@@ -421,7 +420,7 @@ mod tests {
     /// fails.
     fn counting(fails: usize) -> (ChecksummedBackend, Arc<AtomicUsize>) {
         let syncs = Arc::<AtomicUsize>::default();
-        let medium = Counting(InMemoryBackend::new(), Arc::clone(&syncs), fails);
+        let medium = Counting(MemoryFile::new(), Arc::clone(&syncs), fails);
         let pages = ChecksummedBackend::new(
             Box::new(medium),
             Default::default(),
@@ -439,7 +438,7 @@ mod tests {
 
     fn pages() -> ChecksummedBackend {
         let pages = ChecksummedBackend::new(
-            Box::new(InMemoryBackend::new()),
+            Box::new(MemoryFile::new()),
             Default::default(),
             &options(),
             Default::default(),

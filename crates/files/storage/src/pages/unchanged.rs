@@ -8,6 +8,7 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::BLOCK;
+use crate::backend::StorageBackend;
 use crate::trees::PageChecksum;
 
 /// Marks a block that belongs to no unchanged page.
@@ -55,7 +56,7 @@ impl UnchangedPages {
     /// and may be shorter than the page.
     pub(super) fn check(
         &self,
-        medium: &dyn redb::StorageBackend,
+        medium: &dyn StorageBackend,
         block: u64,
         bytes: &[u8],
     ) -> io::Result<()> {

@@ -17,8 +17,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use redb::StorageBackend;
-
+use crate::backend::StorageBackend;
 use crate::locks::locks_of;
 use crate::trees::{self, BLOCK};
 

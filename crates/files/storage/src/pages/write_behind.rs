@@ -15,9 +15,8 @@ use std::{
     thread::{self, JoinHandle},
 };
 
-use redb::StorageBackend;
-
 use super::BLOCK;
+use crate::backend::StorageBackend;
 use crate::locks::locks_of;
 
 /// Maximum size of a single write.
@@ -251,11 +250,11 @@ impl StorageBackend for WriteBehind {
 #[cfg(test)]
 mod tests {
     use etched_sim::Rng;
-    use redb::backends::InMemoryBackend;
 
     use std::sync::Mutex;
 
     use super::*;
+    use crate::backend::MemoryFile;
 
     const PIECE: usize = 16 * BLOCK;
     const LENGTH: u64 = 64 * BLOCK as u64;
@@ -274,7 +273,7 @@ mod tests {
     /// A backend that records its writes.
     #[derive(Debug)]
     struct RecordingFile {
-        file: InMemoryBackend,
+        file: MemoryFile,
         log: WriteLog,
         full: Full,
     }
@@ -317,7 +316,7 @@ mod tests {
 
     fn behind_with(full: Full, batches_per_sync: usize) -> (WriteBehind, WriteLog) {
         let log = WriteLog::default();
-        let file = RecordingFile { file: InMemoryBackend::new(), log: Arc::clone(&log), full };
+        let file = RecordingFile { file: MemoryFile::new(), log: Arc::clone(&log), full };
         let behind = WriteBehind::new(Box::new(file), PIECE, batches_per_sync);
         behind.set_len(LENGTH).unwrap();
         log.lock().unwrap().clear();
@@ -327,7 +326,7 @@ mod tests {
     #[test]
     fn write_behind_reads_match_plain_file() {
         let (behind, _) = behind(Full::Never);
-        let plain = InMemoryBackend::new();
+        let plain = MemoryFile::new();
         plain.set_len(LENGTH).unwrap();
         let mut rng = Rng::new(7);
         for _ in 0..3000 {

@@ -3,9 +3,8 @@
 use std::io::ErrorKind::{FileTooLarge, Other, StorageFull};
 use std::sync::Arc;
 
-use redb::StorageBackend;
-
 use super::disk::{Disk, File, PAGE, adding, checkpoint, filled, mains, removing};
+use crate::backend::StorageBackend;
 use crate::pages::VolumeFile;
 use crate::trees::{self, BLOCK};
 use crate::{Commit, Durability, Margin, Options};

@@ -7,8 +7,8 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 
 use etched_fuzz::Rng;
 use etched_mvcc::{Record, Revision};
-use redb::StorageBackend;
 
+use crate::backend::StorageBackend;
 use crate::trees::BLOCK;
 use crate::{Commit, DiskSpace, Durability, Medium, Options, Result, Storage, View};
 

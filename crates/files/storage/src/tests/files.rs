@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use rustix::io::Errno;
 
 use super::disk::{PAGE, filled};
+use crate::backend::ForRedb;
 use crate::medium::FileMedium;
 use crate::read_only::ReadOnlyMedium;
 use crate::trees::BLOCK;
@@ -147,7 +148,7 @@ fn check_for_other_open_handles_fails_without_file_lease_support() {
 #[test]
 fn server_and_reader_of_write_protected_file_exclude_each_other() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let open = |()| redb::backends::FileBackend::new(file.reopen().unwrap()).unwrap();
+    let open = |()| ForRedb { file: FileMedium::new(file.path()).open_main().unwrap().unwrap() };
     let [early, late] = [(); 2].map(open);
     fs::set_permissions(&file, fs::Permissions::from_mode(0o400)).unwrap();
     let open = |()| ReadOnlyMedium::new(file.path()).open_main().unwrap().unwrap();
@@ -179,5 +180,20 @@ fn crashed_store_is_marked_clean_only_after_full_wal_replay() {
         drop(storage);
         let file = fs::read(&killed).unwrap();
         assert_eq!(crate::is_unclosed(&file), is_unclosed, "{index} of {log_end:?}");
+    }
+}
+
+/// etcd, and a reader that may not write to the file, know only this kind of lock.
+#[test]
+fn open_store_holds_flock_until_it_is_closed() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("db");
+    for _created_then_opened in 0..2 {
+        let (storage, _) = Storage::open(&path, Options::default()).unwrap();
+        let other = fs::File::open(&path).unwrap();
+        assert!(matches!(other.try_lock_shared(), Err(fs::TryLockError::WouldBlock)));
+        drop(storage);
+        other.try_lock_shared().unwrap();
+        other.unlock().unwrap();
     }
 }

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use redb::StorageBackend;
-
 use super::disk::{Disk, File, PAGE, adding, checkpoint, filled, mains, removing};
+use crate::backend::StorageBackend;
 use crate::pages::{ChecksummedBackend, UnchangedPages};
 use crate::trees::{self, BLOCK, PageChecksum};
 use crate::{Commit, Options, Storage};

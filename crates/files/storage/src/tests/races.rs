@@ -3,10 +3,9 @@
 use std::io;
 use std::sync::{Arc, Mutex, mpsc};
 
-use redb::StorageBackend;
-
 use super::disk::{File, PAGE, filled};
 use super::pages::{checked_through, pages_of};
+use crate::backend::StorageBackend;
 use crate::pages::ChecksummedBackend;
 use crate::trees::BLOCK;
 

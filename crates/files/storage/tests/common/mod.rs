@@ -15,9 +15,8 @@ use etched_mvcc::{RawRecord, Record, Revision, VisitPart};
 use etched_proto::raftpb::ConfState;
 use etched_storage::{
     Applied, Commit, DiskSpace, Durability, Medium, OpenedState, Options, ReplacedFile, Result,
-    Storage, Table, View,
+    Storage, StorageBackend, Table, View,
 };
-use redb::StorageBackend;
 
 /// One operation performed on the medium.
 #[derive(Debug, Clone)]
