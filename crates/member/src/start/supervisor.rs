@@ -140,6 +140,7 @@ impl<'h, H: Host> Supervisor<'h, H> {
         }
     }
 
+    #[allow(clippy::result_large_err, reason = "returned once per run of a member")]
     async fn serve(&mut self, mut member: H::Member) -> Result<Restart, Exit<H::Member>> {
         let state = self.host.serve(&mut member).await;
         let next =

@@ -133,9 +133,7 @@ fn packed(field: &Field, value: &[u8], wire: u64) -> Result<(), Malformed> {
 fn mask_field(field: &mut [u8]) {
     const KEY: u8 = 15 << 3;
     let odd = field.len() % 2;
-    for pair in field.chunks_exact_mut(2) {
-        pair.copy_from_slice(&[KEY, 0]);
-    }
+    field.as_chunks_mut().0.fill([KEY, 0]);
     if odd == 1 {
         // For an odd length, the last field takes three bytes, with a padded encoding of zero.
         let last = field.len() - 3;

@@ -288,7 +288,7 @@ fn number(text: &str) -> Option<String> {
     let number: f64 = is_decimal(&digits).then(|| digits.parse().ok()).flatten()?;
     let is_plain = number == 0.0 || WITHOUT_EXPONENT.contains(&number.abs());
     let written = if is_plain { number.to_string() } else { format!("{number:e}") };
-    Some(written).filter(|_| number.is_finite())
+    number.is_finite().then_some(written)
 }
 
 /// Whether `text` matches YAML's syntax for a decimal number, with an optional fraction and exponent.

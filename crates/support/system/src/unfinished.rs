@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RecursiveRwLock, RecursiveRwLockReadGuard};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::iterator::{Handle, Signals};
 use signal_hook::low_level;
@@ -38,7 +38,7 @@ static STATE: Mutex<State> = Mutex::new(State {
     entries: BTreeMap::new(),
 });
 /// Work holds a read lock during steps that must not be interrupted. A signal takes the write lock and keeps it.
-static GATE: RwLock<()> = RwLock::new(());
+static GATE: RecursiveRwLock<()> = RecursiveRwLock::new(());
 
 struct State {
     is_enabled: bool,
@@ -75,7 +75,7 @@ pub struct Unfinished(u64);
 #[derive(Debug)]
 #[must_use = "signals are only delayed until this value is dropped"]
 pub struct Uninterrupted {
-    _gate: RwLockReadGuard<'static, ()>,
+    _gate: RecursiveRwLockReadGuard<'static, ()>,
 }
 
 impl Unfinished {
@@ -84,7 +84,7 @@ impl Unfinished {
     /// # Errors
     /// The parent directory does not exist, or signals cannot be handled.
     pub fn new(path: &Path, removal: Removal) -> io::Result<Self> {
-        let _gate = GATE.read_recursive();
+        let _gate = GATE.read();
         let mut state = STATE.lock();
         let id = state.next_id;
         state.next_id += 1;
@@ -99,13 +99,13 @@ impl Unfinished {
 
     /// Ends the registration. Hold the result while publishing or removing the files.
     pub fn finish(self) -> Uninterrupted {
-        Uninterrupted { _gate: GATE.read_recursive() }
+        Uninterrupted { _gate: GATE.read() }
     }
 }
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
-        let _gate = GATE.read_recursive();
+        let _gate = GATE.read();
         STATE.lock().entries.remove(&self.0);
     }
 }

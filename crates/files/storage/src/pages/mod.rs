@@ -250,7 +250,7 @@ impl PageChecker {
         for (block, start) in (first..end).zip((0..).step_by(BLOCK)) {
             self.unchanged.check(&*medium, block, &read[start..])?;
         }
-        for (block, bytes) in (first..).zip(read.chunks_exact_mut(BLOCK)) {
+        for (block, bytes) in (first..).zip(read.as_chunks_mut::<BLOCK>().0) {
             // A write updates the checksum before the block. So a mismatch means corruption only if the checksum was
             // the same before and after the read.
             let mut sum = self.sum(block);
@@ -315,8 +315,10 @@ fn block_checksum(block: &[u8]) -> u32 {
 fn whole_blocks(offset: u64, bytes: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
     let first = offset.div_ceil(BLOCK as u64);
     let skip = usize::try_from(first * BLOCK as u64 - offset).unwrap_or(usize::MAX);
-    let blocks = bytes.get(skip..).unwrap_or_default().chunks_exact(BLOCK);
-    (first..).zip(blocks).filter(|(block, _)| *block >= HEADER_BLOCKS)
+    let blocks = bytes.get(skip..).unwrap_or_default().as_chunks::<BLOCK>().0;
+    (first..)
+        .zip(blocks.iter().map(<[u8; BLOCK]>::as_slice))
+        .filter(|(block, _)| *block >= HEADER_BLOCKS)
 }
 
 impl StorageBackend for ChecksummedBackend {

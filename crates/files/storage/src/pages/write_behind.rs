@@ -227,7 +227,7 @@ impl StorageBackend for WriteBehind {
                 self.write_all_pending(state)?;
                 return self.file.write(offset, data);
             }
-            for (block, bytes) in (first..).zip(data.chunks_exact(BLOCK)) {
+            for (block, bytes) in (first..).zip(data.as_chunks::<BLOCK>().0) {
                 state.collected.put(block, bytes);
             }
             if state.collected.bytes.len() < self.batch_bytes {

@@ -109,8 +109,8 @@ impl Windows {
             return None;
         }
         slices.iter().for_each(|slice| self.unwritten.put_slice(slice));
-        let mut settings = self.unwritten[FRAME_HEADER_LEN..].chunks_exact_mut(SETTING_BYTES);
-        let window = settings.find(|setting| setting.starts_with(&INITIAL_WINDOW_SIZE));
+        let (settings, _) = self.unwritten[FRAME_HEADER_LEN..].as_chunks_mut::<SETTING_BYTES>();
+        let window = settings.iter_mut().find(|setting| setting.starts_with(&INITIAL_WINDOW_SIZE));
         let window = window.expect("a server's first frame is SETTINGS");
         window[INITIAL_WINDOW_SIZE.len()..].copy_from_slice(&self.first.to_be_bytes());
         self.opener.wide().on_first_settings();

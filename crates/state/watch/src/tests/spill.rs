@@ -22,7 +22,7 @@ impl SpillStore for Disk {
         bytes: usize,
         part: &dyn Fn(Range<usize>) -> Bytes,
     ) -> io::Result<Box<dyn SpilledBytes>> {
-        let taken = self.0.fetch_update(Relaxed, Relaxed, |space| space.checked_sub(1));
+        let taken = self.0.try_update(Relaxed, Relaxed, |space| space.checked_sub(1));
         taken.map_err(|_| io::ErrorKind::StorageFull)?;
         Ok(Box::new(part(0..bytes)))
     }

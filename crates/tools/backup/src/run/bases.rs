@@ -147,6 +147,7 @@ impl BaseScheduler {
 ///
 /// # Errors
 /// Returns the cause, together with any error from removing the parts.
+#[allow(clippy::result_large_err, reason = "returned once per base")]
 pub(super) async fn store_base(
     cluster: &Cluster,
     repository: Repository,

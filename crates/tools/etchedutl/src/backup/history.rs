@@ -106,7 +106,7 @@ impl HistoryPrinter<'_> {
         if revision <= self.change_count || self.is_closed {
             return;
         }
-        let at = Some(format_time(change.time)).filter(|_| revision > base);
+        let at = (revision > base).then(|| format_time(change.time));
         let time_text =
             at.clone().unwrap_or_else(|| format!("before {}", format_time(change.time)));
         let kv = change.into_value();

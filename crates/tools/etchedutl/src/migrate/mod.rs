@@ -129,7 +129,7 @@ pub(crate) fn run(args: &ParsedArguments) -> Result<String, Failure> {
                     --to reads etched's";
         return Err(Failure::BadArguments(text.to_owned()));
     }
-    let out_dir = Some(&OUT_DIR).filter(|_| is_set(&TO) && !is_in_place);
+    let out_dir = (is_set(&TO) && !is_in_place).then_some(&OUT_DIR);
     for flag in [Some(&DATA_DIR), out_dir].into_iter().flatten() {
         if args.text(flag).is_empty() {
             return Err(ArgumentError::Required(flag.name).into());

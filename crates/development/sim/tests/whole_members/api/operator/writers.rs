@@ -42,7 +42,7 @@ pub(super) async fn run(world: Rc<World>, record: Rc<RefCell<Record>>, mut rng: 
     let client = |index| Rc::new(Client::at(&world, APP, index, &mut rng));
     let clients: Vec<_> = machines.clone().map(client).collect();
     let mut writes = JoinSet::new();
-    for number in 0_usize.. {
+    for number in 0..usize::MAX {
         sleep(WRITE_INTERVAL).await;
         let is_open = |index: &usize| {
             let api = world.machines[*index].api();
