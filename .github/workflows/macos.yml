@@ -25,7 +25,7 @@ jobs:
       - uses: ./.github/actions/tools
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: cargo build --locked --package etched
       - name: Test the platform-specific code
         run: >

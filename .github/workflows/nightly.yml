@@ -29,4 +29,7 @@ jobs:
         with:
           init-shell: none
           micromamba-binary-path: /usr/local/bin/micromamba
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: cargo xtask test

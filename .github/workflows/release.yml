@@ -38,7 +38,7 @@ jobs:
     timeout-minutes: 120
     # The images take their C library from the Debian that builds them. The check needs root and namespaces.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5
@@ -48,9 +48,13 @@ jobs:
         with:
           init-shell: none
           micromamba-binary-path: /usr/local/bin/micromamba
+      # The builds of actions/setup-python need a newer C library than this container has.
+      - run: |
+          micromamba create --yes --prefix /opt/python --channel conda-forge "python=$(cat .python-version)"
+          echo /opt/python/bin >> "$GITHUB_PATH"
       - run: >
           apt-get update && apt-get install --yes --no-install-recommends
-          python3-venv openssl debootstrap systemd-container rpm qemu-user
+          openssl debootstrap systemd-container rpm qemu-user
       - run: rustup target add aarch64-unknown-linux-gnu
       - run: cargo xtask dist --check
       - uses: actions/upload-artifact@v4
@@ -88,6 +92,9 @@ jobs:
         with:
           init-shell: none
           micromamba-binary-path: /usr/local/bin/micromamba
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: cargo xtask site
       - uses: actions/upload-pages-artifact@v4
         with:

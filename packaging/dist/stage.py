@@ -16,7 +16,7 @@ from materials import licences
 # Every distribution that is still maintained has this version or a newer one.
 GLIBC = "2.17"
 # The compiler for C and the linker, which know the functions of each version of glibc.
-ZIG = ("cargo-zigbuild==0.24.1", "ziglang==0.17.1")
+ZIG = ("cargo-zigbuild==0.25.1", "ziglang==0.17.1")
 # Where cargo-deb and cargo-generate-rpm look: below it is a folder for each platform.
 TARGET = os.path.join(BUILT, "stage")
 SHELLS = {"bash": "{}.bash", "zsh": "_{}", "fish": "{}.fish"}

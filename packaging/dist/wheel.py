@@ -19,7 +19,7 @@ Summary: a key-value server with the API of etcd
 License-Expression: Apache-2.0
 License-File: LICENSE
 License-File: LICENSES-OF-LIBRARIES
-Requires-Python: >=3.9
+Requires-Python: >=3.15
 Classifier: Framework :: Pytest
 {urls}
 This package has the programs `etched`, a key-value server with the API of etcd, and `etchedutl`, its offline tool.

@@ -9,7 +9,7 @@ use crate::tools;
 
 /// Runs `xtask/bugs` with the given arguments.
 pub(crate) fn run(arguments: &[String], gate: &[Command]) -> Result<(), String> {
-    tools::require(&[&tools::GO, &tools::PYTHON_WITH_TOML])?;
+    tools::require(&[&tools::GO, &tools::PYTHON])?;
     tools::run(program(arguments, gate))
 }
 

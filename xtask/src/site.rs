@@ -8,7 +8,7 @@ use crate::tools::{self, LYCHEE, MDBOOK};
 
 /// Builds and checks the site.
 pub(crate) fn run() -> Result<(), String> {
-    tools::require(&[&tools::PYTHON_WITH_TOML])?;
+    tools::require(&[&tools::PYTHON])?;
     let commands = commands().ok_or("install micromamba, which downloads mdBook and lychee")?;
     commands.into_iter().try_for_each(tools::run)
 }

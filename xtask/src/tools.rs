@@ -46,17 +46,12 @@ pub(crate) const GIT: Tool = Tool {
 /// requires.
 pub(crate) const GO: Tool = Tool {
     probe: &["go", "-C", "compat-tests", "list", "-m"],
-    advice: "install Go 1.26: `snap install go --classic`, `dnf install golang`, or see https://go.dev/dl",
+    advice: "install Go 1.27: `snap install go --classic`, `dnf install golang`, or see https://go.dev/dl",
 };
 /// Python, for the Python client tests and the test suite runner.
 pub(crate) const PYTHON: Tool = Tool {
-    probe: &["python3", "-c", "import sys, venv, ensurepip; assert sys.version_info >= (3, 10)"],
-    advice: "install Python 3.10 or newer with venv: `apt-get install python3-venv` or `dnf install python3`",
-};
-/// A Python version that includes a TOML parser.
-pub(crate) const PYTHON_WITH_TOML: Tool = Tool {
-    probe: &["python3", "-c", "import tomllib"],
-    advice: "this command needs Python 3.11 or newer",
+    probe: &["python3", "-c", "import sys, venv, ensurepip; assert sys.version_info >= (3, 15)"],
+    advice: "install Python 3.15 with venv: `uv python install 3.15`, or see https://www.python.org/downloads",
 };
 /// The util-linux tools that tests use to launch other programs.
 pub(crate) const UTIL_LINUX: Tool = Tool {
@@ -128,8 +123,8 @@ pub(crate) const ZSH: Conda =
 /// fish, for testing its completion script.
 pub(crate) const FISH: Conda =
     Conda { name: "fish", version: "4.6.0", program: "fish", std_packages: &[] };
-/// A Rust toolchain with the standard libraries for macOS on arm64 and for Windows. conda-forge does not provide the
-/// macOS library for the project's own Rust version.
+/// A Rust toolchain with the standard libraries for macOS on arm64 and for Windows. It is conda-forge's latest,
+/// which is older than the project's own Rust version.
 pub(crate) const RUST_FOR_OTHER_SYSTEMS: Conda = Conda {
     name: "rust",
     version: "1.96.0",

@@ -10,5 +10,5 @@ runs:
         echo "RUSTUP_TOOLCHAIN=$version" >> "$GITHUB_ENV"
     - uses: actions/setup-go@v6
       with:
-        go-version: "1.26"
+        go-version: "1.27"
         cache-dependency-path: "**/go.sum"

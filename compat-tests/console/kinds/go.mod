@@ -1,7 +1,7 @@
 // Writes the table of Kubernetes's types that the console decodes with, and tries it on an object of each kind.
 module etched.local/compat-tests/console/kinds
 
-go 1.26.0
+go 1.27.0
 
 require (
 	k8s.io/apiextensions-apiserver v0.37.2

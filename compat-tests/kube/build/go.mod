@@ -4,8 +4,6 @@ module etched.local/compat-tests/kube/build
 
 go 1.27.0
 
-toolchain go1.27.3
-
 require (
 	k8s.io/apiserver v0.38.0-rc.0
 	k8s.io/kubernetes v1.38.0-rc.0

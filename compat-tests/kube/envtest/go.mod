@@ -2,7 +2,7 @@
 // client-go takes minutes to compile. controller-runtime 0.22 is the release for Kubernetes 1.34.
 module etched.local/compat-tests/kube/envtest
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/go-logr/logr v1.4.2

@@ -25,7 +25,7 @@ from collections.abc import Callable
 
 HERE = os.path.dirname(os.path.realpath(__file__))
 # The crate etcd-client is made with a compiler for protobuf; this package brings one.
-PROTOC = "grpcio-tools==1.85.1"
+PROTOC = "grpcio-tools==1.86.1"
 GO_CLIENT = "go.etcd.io/etcd/client/v3"
 
 

@@ -115,8 +115,6 @@ class Result:
 def go(module: Path, *arguments: str | Path) -> str:
     """What a command of Go prints. The compiler is faster if it collects garbage less often."""
     env = {"CGO_ENABLED": "0", "GOGC": "400", "GOMEMLIMIT": "2GiB"}
-    if module == MODULE:
-        env["GOTOOLCHAIN"] = "auto"  # downloads the newer Go that this module names
     return subprocess.check_output(["go", *arguments], cwd=module, env=os.environ | env, text=True).strip()
 
 

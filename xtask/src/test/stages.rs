@@ -202,7 +202,6 @@ fn macos_amd64() -> Vec<Command> {
     let rust = tools::RUST_FOR_MACOS_AMD64;
     let Some(mut commands) = rust.installation() else { return rust.run(&[]) };
     let mut check = check_for(&rust, "etched", "x86_64-apple-darwin");
-    check.arg("--ignore-rust-version");
     // Allow unstable features, because parking_lot needs three that became stable only in the next Rust release.
     check.env("RUSTC_BOOTSTRAP", "1");
     check.env(
@@ -219,6 +218,7 @@ fn macos_amd64() -> Vec<Command> {
 fn check_for(rust: &tools::Conda, package: &str, target: &str) -> Command {
     let mut check = tools::command(".", &rust.program().to_string_lossy(), &["check", "--locked"]);
     check.args(["--package", package, "--message-format=short", "--target", target]);
+    check.arg("--ignore-rust-version");
     let built = std::env::var_os("CARGO_BUILD_BUILD_DIR").map_or_else(tools::target, PathBuf::from);
     check.env("CARGO_TARGET_DIR", tools::target().join("systems"));
     check.env("CARGO_BUILD_BUILD_DIR", built.join("systems"));

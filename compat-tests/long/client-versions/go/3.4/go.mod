@@ -1,6 +1,6 @@
 module go.etcd.io/etcd/client/v3
 
-go 1.26
+go 1.27.0
 
 require go.etcd.io/etcd v0.5.0-alpha.5.0.20200910180754-dd1b699fc489
 
