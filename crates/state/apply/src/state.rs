@@ -7,7 +7,7 @@ use etched_cluster::state::Cluster;
 use etched_lease::Lessor;
 use etched_mvcc::Reader;
 use etched_permissions::LeaseKeys;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::users::Users;
 
@@ -58,9 +58,11 @@ pub fn each_key(
     lease: i64,
     check: &mut dyn FnMut(&[u8]) -> Result<(), etched_permissions::Error>,
 ) -> Result<(), etched_permissions::Error> {
-    let mut last = check_batch(lessor.lock().keys_of(lease), check)?;
+    let mut lessor = lessor.lock();
+    let mut last = check_batch(lessor.keys_of(lease), check)?;
     while let Some(key) = last {
-        let lessor = lessor.lock();
+        // After a plain unlock, this thread would take the lock again before a waiting thread has woken.
+        MutexGuard::bump(&mut lessor);
         last = match lessor.keys_after(lease, &key) {
             Some(keys) => check_batch(keys, check)?,
             // The last checked key has been detached from the lease in the meantime, which cannot happen during apply.
