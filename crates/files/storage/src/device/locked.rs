@@ -5,13 +5,16 @@
 
 use std::fs::{File, TryLockError};
 use std::io;
-use std::ops::Bound::{self, Unbounded};
+use std::ops::Bound;
 use std::sync::OnceLock;
 
 use redb::{BackendError, backends::FileBackend};
 
 use crate::backend::{FromRedb, StorageBackend};
 use crate::locks::locks_of;
+
+/// redb reserves this byte for backends, so a lock that covers it can only be `flock`.
+const PROBE_BYTE: Bound<u64> = Bound::Included((1 << 62) + 896);
 
 #[derive(Debug)]
 pub(super) struct LockedFile {
@@ -37,7 +40,7 @@ impl LockedFile {
         }
         let is_separate = match self.duplicate.try_lock() {
             Ok(()) => {
-                let is_seen = self.file.query_lock_range(Unbounded, Unbounded);
+                let is_seen = self.file.query_lock_range(PROBE_BYTE, PROBE_BYTE);
                 self.duplicate.unlock()?;
                 cfg!(target_os = "linux") && matches!(is_seen, Ok(false))
             }
