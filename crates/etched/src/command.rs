@@ -26,7 +26,8 @@ use etched_server_flags::{flags, old_etcd_settings};
 
 /// Runs the command, and returns its exit code.
 pub fn main() -> ExitCode {
-    etched_system::disable_huge_pages();
+    // By default, freed memory is returned after four seconds. The memory budgets leave room for only one.
+    mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_mult, 1);
     let arguments: Vec<String> =
         std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
     texts::run(&arguments).unwrap_or_else(run_server)

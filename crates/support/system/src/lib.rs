@@ -34,7 +34,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 pub use file_thread::FileThread;
-pub use memory::{disable_huge_pages, lock_memory};
+pub use memory::lock_memory;
 #[cfg(target_os = "linux")]
 pub use only_handle::is_only_handle;
 pub use page_cache::page_cache_bytes;

@@ -5,7 +5,6 @@
 //! ```
 //! The `etched-backup` crate implements the operations. This module defines the flags and formats the output.
 
-mod allocator;
 mod bump;
 mod diff;
 mod history;

@@ -55,7 +55,8 @@ pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
         metrics,
         retention: keep,
     };
-    super::allocator::disable_purge_delay();
+    // Return freed memory at once. A running backup frees many large buffers, and a delay doubles its memory.
+    mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, 0);
     etched_backup::run(&settings, &mut crate::sanitize::note)
         .map_err(|error| Failure::Failed(error.to_string()))?;
     Ok(String::new())
