@@ -6,6 +6,7 @@
 use std::fs::{File, TryLockError};
 use std::io;
 use std::ops::Bound;
+use std::os::unix::fs::FileExt as _;
 use std::sync::OnceLock;
 
 use redb::{BackendError, backends::FileBackend};
@@ -18,18 +19,17 @@ const PROBE_BYTE: Bound<u64> = Bound::Included((1 << 62) + 896);
 
 #[derive(Debug)]
 pub(super) struct LockedFile {
-    file: FromRedb<FileBackend>,
-    /// A duplicate of the descriptor of `file`, so both have the same locks.
-    duplicate: File,
+    file: File,
+    /// Takes the byte-range locks. It has a duplicate of the descriptor, which shares all locks with `file`.
+    ranges: FromRedb<FileBackend>,
     /// False where `flock` is itself a byte-range lock, as on NFS and SMB. It would only disturb redb's locks there.
     needs_flock: OnceLock<bool>,
 }
 
 impl LockedFile {
     pub(super) fn new(file: File) -> io::Result<Self> {
-        let duplicate = file.try_clone()?;
-        let file = FromRedb { backend: FileBackend::new(file) };
-        Ok(Self { file, duplicate, needs_flock: OnceLock::new() })
+        let ranges = FromRedb { backend: FileBackend::new(file.try_clone()?) };
+        Ok(Self { file, ranges, needs_flock: OnceLock::new() })
     }
 
     /// Returns `None` if another handle holds `flock`. The first answer is found before any byte-range lock is taken,
@@ -38,10 +38,10 @@ impl LockedFile {
         if let Some(known) = self.needs_flock.get() {
             return Ok(Some(*known));
         }
-        let is_separate = match self.duplicate.try_lock() {
+        let is_separate = match self.file.try_lock() {
             Ok(()) => {
-                let is_seen = self.file.query_lock_range(PROBE_BYTE, PROBE_BYTE);
-                self.duplicate.unlock()?;
+                let is_seen = self.ranges.query_lock_range(PROBE_BYTE, PROBE_BYTE);
+                self.file.unlock()?;
                 cfg!(target_os = "linux") && matches!(is_seen, Ok(false))
             }
             Err(TryLockError::WouldBlock) => return Ok(None),
@@ -53,11 +53,11 @@ impl LockedFile {
 
 impl StorageBackend for LockedFile {
     fn len(&self) -> io::Result<u64> {
-        self.file.len()
+        Ok(self.file.metadata()?.len())
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.file.read(offset, out)
+        self.file.read_exact_at(out, offset)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
@@ -69,13 +69,13 @@ impl StorageBackend for LockedFile {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.file.write(offset, data)
+        self.file.write_all_at(data, offset)
     }
 
     fn close(&self) -> io::Result<()> {
-        let closed = self.file.close();
+        let closed = self.ranges.close();
         if self.needs_flock.get() == Some(&true) {
-            self.duplicate.unlock()?;
+            self.file.unlock()?;
         }
         closed
     }
@@ -83,21 +83,21 @@ impl StorageBackend for LockedFile {
     fn try_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
         let Some(needs_flock) = self.needs_flock()? else { return Ok(false) };
         // `flock` comes second, because redb briefly takes and releases it with its first range.
-        if !self.file.try_lock_range(start, end)? {
+        if !self.ranges.try_lock_range(start, end)? {
             return Ok(false);
         }
         if !needs_flock {
             return Ok(true);
         }
-        match self.duplicate.try_lock() {
+        match self.file.try_lock() {
             Ok(()) => Ok(true),
-            Err(TryLockError::WouldBlock) => self.file.unlock_range(start, end).map(|()| false),
+            Err(TryLockError::WouldBlock) => self.ranges.unlock_range(start, end).map(|()| false),
             Err(TryLockError::Error(error)) => Err(BackendError::Io(error)),
         }
     }
 
     locks_of!(
-        file,
+        ranges,
         try_lock_shared_range -> bool,
         lock_range -> (),
         lock_shared_range -> (),
