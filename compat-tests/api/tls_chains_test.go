@@ -8,6 +8,7 @@ import (
 	"crypto/x509/pkix"
 	"encoding/asn1"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	seeded "math/rand/v2"
 	"net/url"
@@ -48,6 +49,19 @@ func hasIrregularName(client *made) bool {
 	})
 }
 
+// hasTextCommonNames is whether each common name in a chain is a string. Go 1.27 ignores any other value. etched refuses
+// it, as do etcd's releases, which are built with Go 1.26.
+func hasTextCommonNames(chain []*x509.Certificate) bool {
+	for _, cert := range chain {
+		for _, attribute := range slices.Concat(cert.Subject.Names, cert.Issuer.Names) {
+			if _, isText := attribute.Value.(string); !isText && attribute.Type.Equal(asn1.ObjectIdentifier{2, 5, 4, 3}) {
+				return false
+			}
+		}
+	}
+	return true
+}
+
 // requireSameVerdictsAsGo checks that a server accepts exactly the clients that Go's library does. etcd cannot be
 // asked, because one malformed CA makes it refuse its whole file.
 func requireSameVerdictsAsGo(t *testing.T, trusted []*made, clients map[string]*made) {
@@ -66,9 +80,13 @@ func requireSameVerdictsAsGo(t *testing.T, trusted []*made, clients map[string]*
 	for name, client := range clients {
 		leaf, err := x509.ParseCertificate(client.cert.Raw)
 		if err == nil {
-			_, err = leaf.Verify(x509.VerifyOptions{
+			var chains [][]*x509.Certificate
+			chains, err = leaf.Verify(x509.VerifyOptions{
 				Roots: roots, Intermediates: pool(client.rest), KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
 			})
+			if err == nil && !slices.ContainsFunc(chains, hasTextCommonNames) {
+				err = errors.New("a common name is not a string")
+			}
 		}
 		if err != nil && hasIrregularName(client) {
 			continue
