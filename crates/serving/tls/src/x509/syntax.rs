@@ -38,7 +38,7 @@ impl Mailbox {
             require(!is_quoted || fits_in_quotes(letter))?;
             local.push(letter);
         }
-        require(is_domain(rest.as_str()))?;
+        require(is_domain(rest.as_str()) && !rest.as_str().contains('@'))?;
         Ok(Self { local, domain: rest.as_str().to_ascii_lowercase() })
     }
 }
