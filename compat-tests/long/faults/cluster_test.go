@@ -117,6 +117,7 @@ func (m *member) tlsEndpoint() string { return m.address("clients") + ":" + tlsP
 func (m *member) issueCertificate(ca *harness.Authority) {
 	m.certificate = ca.SignChanged(m.t, func(template *x509.Certificate) {
 		template.IPAddresses = []net.IP{net.ParseIP(m.address("peers")), net.ParseIP(m.address("clients"))}
+		template.DNSNames = []string{"localhost"}
 	})
 }
 

@@ -4,6 +4,7 @@
 import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
+import tls from "node:tls";
 import { Etcd3 } from "etcd3";
 import { ConnectionPool } from "etcd3/lib/connection-pool.js";
 
@@ -78,6 +79,9 @@ function start(name, endpoints, username, password, caFile) {
   }
 }
 
+// Node.js refuses an IP address as the name of a TLS server, and the library logs in without `grpcOptions`.
+const { connect } = tls;
+tls.connect = (options, listener) => connect({ ...options, servername: "localhost" }, listener);
 // The library throws from its own callbacks. That must not end the applications of the other clusters.
 process.on("uncaughtException", (error) => console.error(error));
 // Until the line `spread`, each call goes to the last host instead of a random one.

@@ -63,7 +63,9 @@ async function use(cluster, hosts) {
     certChain: readFileSync(certificate),
     privateKey: readFileSync(key),
   };
-  const client = new Etcd3({ hosts, ...(hosts[0].startsWith("https:") && { credentials }) });
+  // Node.js refuses an IP address as the name of a TLS server.
+  const grpcOptions = { "grpc.ssl_target_name_override": "localhost" };
+  const client = new Etcd3({ hosts, ...(hosts[0].startsWith("https:") && { credentials, grpcOptions }) });
   for (const run of [put, get, watch, lease, lock]) {
     const result = await run(client).then(() => "ok", (error) => String(error).replace(/\s+/g, " "));
     console.log(`${cluster}\t${run.name}\t${result}`);
