@@ -37,6 +37,8 @@ use crate::v3rpc;
 
 /// Maximum number of headers in an HTTP/1 request. Each request reserves space for all of them.
 const HEADERS_MAX: usize = 4096;
+/// What an HTTP/1 connection needs beyond the memory of a gRPC connection.
+const HTTP1_BYTES: usize = 16 << 10;
 /// Timeout for reading the head of an HTTP/1 request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
 /// Drain timeout for in-flight requests of peers.
@@ -272,6 +274,7 @@ where
     let connection_frontend = Arc::clone(&frontend);
     let is_peer = connection.is_peer();
     let builder = builder(&frontend.config, &connection);
+    connection.account().add_fixed(HTTP1_BYTES);
     let upgraded = connection.upgraded.clone();
     let service_socket = socket.handle();
     socket.expect_message(true);

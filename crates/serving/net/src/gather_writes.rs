@@ -33,7 +33,7 @@ const READ_BYTES_MAX: usize = 32 << 10;
 /// the next power of two.
 const SHORT_READ_BYTES: usize = 30 << 10;
 /// How often an expected message can be in memory: in the reader's buffer, and in what is made of it.
-const MESSAGE_COPIES: usize = 3;
+const MESSAGE_COPIES: usize = 4;
 /// Maximum number of empty send buffers that a thread keeps for reuse by its connections.
 const SPARE_BUFFERS_MAX: usize = 4;
 

@@ -42,8 +42,8 @@ use etched_net::origin::CallContext;
 const BATCH_MAX: usize = 2048;
 /// The same for JSON, which takes longer to decode.
 const JSON_BATCH_MAX: usize = 128;
-/// The memory of a pending renewal and its response.
-const RENEWAL_BYTES: usize = 192;
+/// The memory of a pending renewal and its response, in queues that grow by doubling.
+const RENEWAL_BYTES: usize = 384;
 /// Shutdown does not end a stream that is younger than this, because many clients open a stream for each renewal. An
 /// older stream gets no extra time, so that its client learns of the stop when its other calls begin to fail.
 const STOP_GRACE: Duration = Duration::from_millis(300);
