@@ -9,8 +9,15 @@ use crate::tools::{self, wrap};
 const LAST_RELEASE: &str = "a3950096565c";
 
 /// The packages that the server does not need. The default set does not compile them or their libraries.
-const TOOL_PACKAGES: [&str; 6] =
-    ["etchedutl", "etched-backup", "etched-console", "etched-recover", "etched-status", "xtask"];
+const TOOL_PACKAGES: [&str; 7] = [
+    "etchedutl",
+    "etched-backup",
+    "etched-console",
+    "etched-keys",
+    "etched-recover",
+    "etched-status",
+    "xtask",
+];
 
 /// The options for the `robust` suite in the gate.
 const GATE_ROBUST_OPTIONS: [&str; 4] = ["--seed=1", "--rounds=30", "--minutes=60", "robust"];

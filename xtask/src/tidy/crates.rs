@@ -17,7 +17,7 @@ const NET_AND_RAFT: [&str; 6] = ["tokio", "hyper", "h2", "tonic", "http", "raft"
 const PURE: [&str; 10] =
     ["tokio", "hyper", "h2", "tonic", "http", "raft", "redb", "rand", "getrandom", "rustix"];
 
-const RULES: [CrateRule; 43] = [
+const RULES: [CrateRule; 44] = [
     CrateRule { name: "etched-test-features", may_use: &["etched-proto"], must_not_reach: &[] },
     CrateRule { name: "etched-system", may_use: &[], must_not_reach: &NET_AND_RAFT },
     CrateRule { name: "etched-proto", may_use: &[], must_not_reach: &NET_AND_RAFT },
@@ -129,8 +129,14 @@ const RULES: [CrateRule; 43] = [
         must_not_reach: &[],
     },
     CrateRule {
+        name: "etched-keys",
+        may_use: &["etched-client", "etched-proto"],
+        must_not_reach: &["raft", "redb"],
+    },
+    CrateRule {
         name: "etched-backup",
         may_use: &[
+            "etched-keys",
             "etched-cluster",
             "etched-system",
             "etched-bolt",
@@ -158,7 +164,14 @@ const RULES: [CrateRule; 43] = [
     },
     CrateRule {
         name: "etched-console",
-        may_use: &["etched-status", "etched-proto", "etched-tls", "etched-client", "etched-backup"],
+        may_use: &[
+            "etched-status",
+            "etched-proto",
+            "etched-tls",
+            "etched-client",
+            "etched-backup",
+            "etched-keys",
+        ],
         must_not_reach: &[],
     },
     CrateRule {
@@ -322,6 +335,7 @@ const RULES: [CrateRule; 43] = [
             "etched-client",
             "etched-datadir",
             "etched-backup",
+            "etched-keys",
             "etched-recover",
             "etched-console",
             "etched-status",

@@ -1,5 +1,7 @@
 //! A watch on all keys with a prefix, for tools that follow a cluster's changes.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::keys::{prefix_end, prefix_start};
@@ -39,9 +41,21 @@ impl Watch {
         prefix: &Bytes,
         start_revision: i64,
     ) -> Result<Self, Status> {
+        Self::of_range(channel, prefix_start(prefix)..prefix_end(prefix), start_revision).await
+    }
+
+    /// Like [`start`](Self::start), for a range whose bounds are written as in a request.
+    ///
+    /// # Errors
+    /// The stream cannot be opened.
+    pub async fn of_range(
+        channel: &Channel,
+        keys: Range<Bytes>,
+        start_revision: i64,
+    ) -> Result<Self, Status> {
         let create = RequestUnion::CreateRequest(pb::WatchCreateRequest {
-            key: prefix_start(prefix),
-            range_end: prefix_end(prefix),
+            key: keys.start,
+            range_end: keys.end,
             start_revision,
             fragment: true,
             ..Default::default()
