@@ -3,9 +3,10 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use etched_keys::KeyRange;
 use etched_mvcc::Revision;
 
-use crate::changes::{self, ChangeReader, KeyRange};
+use crate::changes::{self, ChangeReader};
 use crate::clock::PieceOrder;
 use crate::error::Error;
 use crate::format::{BaseContent, PieceContent, State};

@@ -23,12 +23,13 @@ use etched_datadir::error::RestoreError as DirectoryError;
 use etched_datadir::import::{Import, ImportError};
 use etched_datadir::progress::Progress;
 use etched_datadir::restore::{Restore, io};
+use etched_keys::KeyRange;
 use etched_mvcc::Revision;
 use etched_proto::leasepb::Lease;
 use prost::Message as _;
 
 use crate::backup::Backup;
-use crate::changes::{self, KeyRange};
+use crate::changes;
 use crate::directory::{SnapshotFile, TargetServer, make_directory};
 use crate::error::Error;
 use crate::format::{Auth, BaseContent};

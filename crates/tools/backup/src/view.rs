@@ -14,7 +14,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use bytes::Bytes;
-use etched_bolt::{Database, etcd};
+use etched_bolt::{Database, etcd, snapshot};
+use etched_keys::KeyRange;
 use etched_mvcc::Revision;
 use etched_proto::leasepb::Lease;
 use etched_proto::mvccpb::event::EventType;
@@ -22,7 +23,7 @@ use etched_proto::mvccpb::{Event, KeyValue};
 use prost::Message as _;
 
 use crate::backup::Backup;
-use crate::changes::{Change, KeyRange};
+use crate::changes::Change;
 use crate::error::Error;
 use crate::format::Auth;
 use crate::names::Base;
@@ -37,7 +38,7 @@ const ENTRY_BYTES: usize = 80;
 /// Size of the length prefix of each row in the changes file.
 const LENGTH_BYTES: usize = 4;
 
-/// A range of a cluster's keys at one revision, read from a backup.
+/// A range of a cluster's keys at one revision, read from a backup or a snapshot file.
 #[derive(Debug)]
 pub struct View {
     pub(crate) database: Database<File>,
@@ -117,6 +118,28 @@ impl View {
         Self::from_first_intact_base(backup, timeline, bases, revision, keys, scratch).await
     }
 
+    /// Opens a view of the last revision in a snapshot file. Its [`base`](Self::base) has no time.
+    ///
+    /// # Errors
+    /// [`Error::Snapshot`] if the file is not a complete snapshot.
+    pub fn of_snapshot(file: File, keys: KeyRange) -> Result<Self, Error> {
+        snapshot::verify(&file).map_err(|_| Error::Snapshot)?;
+        let SnapshotInfo { revision, floor, auth } = SnapshotInfo::read(&file, i64::MAX - 1)?;
+        Ok(Self {
+            // No row is ever read from it, because `changes_end` is 0.
+            changes: file.try_clone()?,
+            changes_end: 0,
+            database: Database::open(file)?,
+            revision,
+            keys,
+            base: Base { revision, time: 0, floor, id: 0 },
+            leases: BTreeMap::new(),
+            auth,
+            floor,
+            damages: Vec::new(),
+        })
+    }
+
     /// Uses the first intact base. If there is none, returns the error of the first base.
     pub(crate) async fn from_first_intact_base(
         backup: &Backup,
@@ -175,10 +198,10 @@ impl View {
         keys: KeyRange,
         scratch: &Path,
     ) -> Result<Self, Error> {
-        let snapshot = tempfile::tempfile_in(scratch)?;
-        fetch_snapshot(backup.repository(), timeline.name, listed_base, &snapshot).await?;
+        let file = tempfile::tempfile_in(scratch)?;
+        fetch_snapshot(backup.repository(), timeline.name, listed_base, &file).await?;
         let SnapshotInfo { revision: snapshot_revision, floor, auth } =
-            SnapshotInfo::read(&snapshot, listed_base.revision)?;
+            SnapshotInfo::read(&file, listed_base.revision)?;
         let base = Base { revision: snapshot_revision, floor, ..listed_base };
         if !timeline.reaches(&base, revision) {
             let reason = format!(
@@ -186,7 +209,7 @@ impl View {
             );
             return Err(Error::damaged(&base_name(timeline.name, listed_base), reason));
         }
-        let database = Database::open(snapshot)?;
+        let database = Database::open(file)?;
         let changes = tempfile::tempfile_in(scratch)?;
         let (leases, damages) = Default::default();
         Ok(Self {
@@ -247,10 +270,6 @@ impl View {
             }
             visit(at, &kv.encode_to_vec())
         })
-    }
-
-    pub(crate) fn keys(&self) -> &KeyRange {
-        &self.keys
     }
 
     /// Returns a lease's granted TTL in seconds, or `None` if it expired before the backup could query it.

@@ -2,6 +2,7 @@
 //!
 //! An invalid value fails the command here, with an error that names the flag.
 
+use std::panic::resume_unwind;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use etched_client::{Client, ClientConfig, Timeouts};
 use etched_command_line::cobra::{Flag, FlagSpec, ParsedArguments};
 use etched_command_line::flags;
 use etched_command_line::go_values::{GoDuration, parse_bool};
+use etched_keys::Connection;
 use etched_tls::TlsInfo;
 
 use crate::usage::concat_flags;
@@ -47,7 +49,7 @@ flags! {
     DIAL_TIMEOUT = "dial-timeout", GoDuration, "",
         "Timeout for establishing a connection (default 5s)";
     COMMAND_TIMEOUT = "command-timeout", GoDuration, "",
-        "Timeout for a short request (default 10s, or 30s in the console)";
+        "Timeout for a short request (default 10s, or 30s in the console and for keys)";
     KEEPALIVE_TIME = "keepalive-time", GoDuration, "",
         "Interval between keepalive pings, at least 10s (default 10s)";
     KEEPALIVE_TIMEOUT = "keepalive-timeout", GoDuration, "",
@@ -60,6 +62,14 @@ pub(crate) const FLAGS: [FlagSpec; 14] = concat_flags(&[&LOCATION, &CONNECTION])
 pub(crate) fn client_config(args: &ParsedArguments) -> Result<ClientConfig, Failure> {
     explicit_client_config(args)?
         .map_or_else(|| client_config_for(args, ENDPOINTS.name, DEFAULT_ENDPOINT), Ok)
+}
+
+/// Prepares a connection for reading and writing keys.
+pub(crate) fn connection(args: &ParsedArguments) -> Result<Connection, Failure> {
+    // Looking up SRV records starts a runtime, which a thread that already runs one cannot do.
+    let config = std::thread::scope(|scope| scope.spawn(|| client_config(args)).join());
+    let client = Client::new(&config.unwrap_or_else(|panic| resume_unwind(panic))?);
+    Ok(Connection::new(client.map_err(|error| Failure::Failed(error.to_string()))?))
 }
 
 /// Returns the client configuration from the flags, or `None` if they specify no endpoints.

@@ -11,7 +11,7 @@ use etched_recover::check_complete;
 use crate::Failure;
 use crate::output::Format;
 use crate::usage::{self, Command, GLOBAL, Selection, TOOL, WRITE_OUT, usage};
-use crate::{backup, cluster, console, generate, migrate, offline, recover, restore, status};
+use crate::{backup, cluster, console, generate, keys, migrate, offline, recover, restore, status};
 use etched_command_line::cobra::{self, ArgumentError, ParsedArguments, Search};
 use etched_command_line::completion::SHELLS;
 use etched_command_line::spelling::nearest;
@@ -92,6 +92,7 @@ static ROOT: Command = Command {
         DEFRAG,
         HASH_KV,
         HELP,
+        keys::KEYS,
         MIGRATE,
         RECOVER,
         SNAPSHOT,
@@ -147,7 +148,7 @@ fn run_selected(selection: &Selection) -> Result<String, Failure> {
     }
     match (selection.command.name(), args.positionals.first().map(String::as_str)) {
         // A typo in a subcommand such as `backup verify` or `cluster renew` must not exit successfully.
-        ("backup" | "cluster", Some(word)) => Err(unknown_command(word, selection)),
+        ("backup" | "cluster" | "keys", Some(word)) => Err(unknown_command(word, selection)),
         // etcdutl prints its usage and exits successfully, so a script would assume that a snapshot was saved.
         ("snapshot", Some("save")) => {
             let text = "nothing was saved: use ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl snapshot save FILE, or etchedutl \

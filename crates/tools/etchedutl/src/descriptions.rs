@@ -4,7 +4,7 @@
 const TEXTS: &[(&str, &str, &[&str])] = &[
     (
         "",
-        "Works with the snapshots, data directories and backups of etched and etcd, and inspects running\nclusters. It includes the commands of etcdutl. To read and write keys, use etcdctl.",
+        "Works with the snapshots, data directories and backups of etched and etcd, and inspects running\nclusters. It includes the commands of etcdutl. To read and write single keys, use etcdctl.",
         &["console", "snapshot status snapshot.db"],
     ),
     (
@@ -131,6 +131,42 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
         &["hashkv default.etcd/member/snap/db"],
     ),
     ("help", "Shows the description, flags and examples of a command.", &["help snapshot restore"]),
+    (
+        "keys",
+        "Shows the history of keys, rolls them back, and exports or imports them. It needs permission only\nfor those keys. It reads the running cluster, a snapshot file or a backup.",
+        &["keys history --prefix /shop/", "keys restore --prefix /shop/ --revision 41"],
+    ),
+    (
+        "keys diff",
+        "Lists the keys that were created, changed or deleted between two revisions, with the differences of\ntheir values. If you give only one, it is compared with the newest. Times need a backup.",
+        &[
+            "keys diff 41 --prefix /shop/",
+            "keys diff 9:00 9:30 --prefix /shop/ --from /var/backups/etcd",
+        ],
+    ),
+    (
+        "keys export",
+        "Writes the keys of a prefix at one revision as sorted YAML. Secrets are not masked. Keys with a lease\nare skipped by default.",
+        &["keys export --prefix /shop/ --output shop.yaml"],
+    ),
+    (
+        "keys history",
+        "Lists every change to a key or a prefix, oldest first, including deletions. It says so if earlier\nchanges were compacted.",
+        &["keys history /shop/color", "keys history --prefix /shop/ --from /var/backups/etcd"],
+    ),
+    (
+        "keys import",
+        "Shows how the cluster differs from a file that \"keys export\" wrote, or from standard input for -. With\n--apply, it creates the missing keys. Overwriting and deleting each need a flag.",
+        &["keys import shop.yaml", "keys import shop.yaml --overwrite --delete"],
+    ),
+    (
+        "keys restore",
+        "Shows how the cluster differs from an earlier revision. With --apply, it creates the missing keys.\nOverwriting and deleting each need a flag.",
+        &[
+            "keys restore --prefix /shop/ --revision 41",
+            "keys restore --only-key /shop/color --snapshot-file backup.db --overwrite",
+        ],
+    ),
     (
         "migrate",
         "Moves data between etcd and etched. It can check whether an etcd data directory can be converted,\nrehearse the migration on copies, copy a running etcd, or convert a data directory back to etcd 3.5\nor later.",

@@ -8,7 +8,7 @@
 //!                  │    ├──> migrate ──> copy
 //!                  │    ├──> console, status (of a cluster)
 //!                  │    ├──> recover ──> report
-//!                  │    ├──> backup
+//!                  │    ├──> keys ──> backup ──> changes
 //!                  │    ├──> cluster
 //!                  │    └──> about (completion, man), reference
 //!                  └──> usage ──> descriptions
@@ -18,6 +18,7 @@
 
 mod access;
 mod backup;
+mod changes;
 mod cluster;
 mod commands;
 mod console;
@@ -25,6 +26,7 @@ mod data_dir;
 mod descriptions;
 mod etcd_database;
 mod generate;
+mod keys;
 mod migrate;
 mod offline;
 mod output;
@@ -47,19 +49,12 @@ pub fn main() -> ExitCode {
         std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     match commands::run(&words) {
         Ok(text) => {
-            // An error only means that the reader has closed the pipe.
-            let _ = std::io::Write::write_all(
-                &mut std::io::stdout(),
-                sanitize::lines(&text).as_bytes(),
-            );
+            sanitize::print(&text);
             ExitCode::SUCCESS
         }
         Err(failure) => {
             if let Failure::Unhealthy { output, .. } = &failure {
-                let _ = std::io::Write::write_all(
-                    &mut std::io::stdout(),
-                    sanitize::lines(output).as_bytes(),
-                );
+                sanitize::print(output);
             } else {
                 eprint!("{}", sanitize::lines(&failure.to_string()));
             }

@@ -42,11 +42,11 @@ pub(crate) fn with_progress_bar<T>(work: impl FnOnce(&Arc<Progress>) -> T) -> T 
 }
 
 /// Writes to stderr, and ignores errors.
-fn draw(text: &str) {
+pub(crate) fn draw(text: &str) {
     let _ = stderr().write_all(text.as_bytes());
 }
 
-fn bar((done, total): (u64, u64), elapsed: Duration) -> String {
+pub(crate) fn bar((done, total): (u64, u64), elapsed: Duration) -> String {
     let seconds = elapsed.as_secs();
     if total == 0 {
         return format!("\r{seconds} s");

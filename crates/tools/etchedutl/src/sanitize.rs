@@ -5,6 +5,7 @@
 //! change its values.
 
 use std::fmt::Write as _;
+use std::io::{self, Write as _};
 
 /// Escapes control characters, including line breaks, and characters that change the direction of the text.
 pub(crate) fn line(text: &str) -> String {
@@ -14,6 +15,11 @@ pub(crate) fn line(text: &str) -> String {
 /// As [`line()`], but keeps line feeds and tabs.
 pub(crate) fn lines(text: &str) -> String {
     escape(text, |character| is_special(character) && !matches!(character, '\n' | '\t'))
+}
+
+/// Prints lines on standard output. The reader may have closed the pipe.
+pub(crate) fn print(text: &str) {
+    let _ = io::stdout().write_all(lines(text).as_bytes());
 }
 
 /// Prints one line on standard error.

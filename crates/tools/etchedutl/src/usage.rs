@@ -56,7 +56,7 @@ pub(crate) fn usage(selection: &Selection) -> String {
     match selection.path().get(1).copied() {
         None => selection.usage(&[]),
         // `--timeout` has no effect on commands that exist only in etchedutl, so their help omits it.
-        Some("backup" | "cluster" | "console" | "recover" | "status") => {
+        Some("backup" | "cluster" | "console" | "keys" | "recover" | "status") => {
             selection.usage(&[WRITE_OUT.spec])
         }
         Some(_) => selection.usage(&GLOBAL),

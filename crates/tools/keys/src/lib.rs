@@ -36,4 +36,4 @@ pub use connection::Connection;
 pub use error::Error;
 pub use etched_proto::mvccpb::KeyValue;
 pub use range::KeyRange;
-pub use scan::{count, current_revision, oldest_revision, scan};
+pub use scan::{EMPTY_REVISION, count, current_revision, oldest_revision, scan};

@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::range::KeyRange;
 
 /// The revision of a new cluster, which has no keys.
-pub(crate) const EMPTY_REVISION: i64 = 1;
+pub const EMPTY_REVISION: i64 = 1;
 /// The number of keys is chosen so that a page has about this many bytes.
 const PAGE_BYTES: usize = 2 << 20;
 /// A larger response is discarded without decoding, and requested again with fewer keys.

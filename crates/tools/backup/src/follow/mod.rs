@@ -25,11 +25,9 @@ use tonic::{Status, Streaming};
 use crate::format::{Auth, LastChange, State, checksum};
 use crate::names::{Millis, now};
 
-mod keys;
 mod sample;
 mod watch;
 
-pub(crate) use keys::TxnOutcome;
 pub(crate) use watch::{Watch, WatchBatch};
 
 /// etcd's error message for a read at a compacted revision.
@@ -43,14 +41,6 @@ const LEASE_REQUESTS_MAX: usize = 64;
 /// The bounds of the exponential backoff before a reconnect.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
-
-/// Asks a cluster for its id.
-///
-/// # Errors
-/// [`ClusterError`].
-pub async fn cluster_id(access: &ClientConfig) -> Result<u64, ClusterError> {
-    Cluster::new(access)?.id().await
-}
 
 /// The reason why a request to the cluster failed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -193,10 +183,6 @@ impl Cluster {
     pub(crate) async fn watch(&self, session: &Session, first: i64) -> Result<Watch, ClusterError> {
         let login = &session.channel;
         Watch::start(&self.client.dial_with_token(login, &login.endpoint).await?, first).await
-    }
-
-    pub(crate) async fn id(&self) -> Result<u64, ClusterError> {
-        Ok(self.connect().await?.1.cluster_id)
     }
 
     /// Returns the cluster's `HashKV` at a revision, or `None` if it is compacted. This makes a member read its entire

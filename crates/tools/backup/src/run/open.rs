@@ -10,8 +10,9 @@ use super::active_timeline::ActiveTimeline;
 use super::bases::BaseScheduler;
 use super::origin::{judge_earlier, record_restore, release_returned};
 use super::small_pieces::SmallPieces;
+use etched_keys::KeyRange;
+
 use crate::backup::Backup;
-use crate::changes::KeyRange;
 use crate::clock::STEP_MIN;
 use crate::error::Error;
 use crate::fingerprint::KeyHashes;

@@ -2,16 +2,17 @@
 
 use std::env::temp_dir;
 
-use etched_backup::{Backup, KeyRange, View, differences};
+use etched_backup::{Backup, View};
 use etched_command_line::cobra::{ArgumentError, ParsedArguments};
 use etched_command_line::flags;
+use etched_keys::{Error, KeyRange};
 use jiff::ZonedDateTime;
 
 use super::last_changes::LastChanges;
 use super::moment::{ResolvedRevision, RevisionSpec, message};
-use super::show::{self, ChangeLabels, SHOW_SECRETS, Style};
-use super::{FROM, IDENTITY, TIMELINE, is_json, with_backup};
+use super::{FROM, IDENTITY, TIMELINE, rows_at, with_backup};
 use crate::Failure;
+use crate::changes::{Report, SHOW_SECRETS};
 
 flags! {
     pub(super) const FLAGS;
@@ -23,10 +24,16 @@ flags! {
     PREFIX = "prefix", String, "", "Compare only the keys with this prefix";
 }
 
-const LABELS: ChangeLabels = ["created", "changed", "deleted"];
-
 pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
-    let style = Style::new(args, is_json(args)?);
+    Report::run(args, |report| {
+        let moments = moments(args)?;
+        let keys = KeyRange::with_prefix(args.text(&PREFIX).as_bytes());
+        with_backup(args, async |backup| compare(&backup, moments, keys, report).await)
+    })
+}
+
+/// Parses the one or two revisions or times to compare.
+pub(crate) fn moments(args: &ParsedArguments) -> Result<[RevisionSpec; 2], Failure> {
     let (first, second) = match args.positionals.as_slice() {
         [first] => (&**first, "now"),
         [first, second] => (&**first, &**second),
@@ -43,18 +50,16 @@ pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
         )));
     }
     let now = ZonedDateTime::now();
-    let moments = [RevisionSpec::parse(first, &now)?, RevisionSpec::parse(second, &now)?];
-    let keys = KeyRange::with_prefix(args.text(&PREFIX).as_bytes());
-    with_backup(args, async |backup| compare(&backup, moments, keys, style).await)
+    Ok([RevisionSpec::parse(first, &now)?, RevisionSpec::parse(second, &now)?])
 }
 
-/// Prints the differences, and returns the summary line.
-async fn compare(
+/// Prints the differences with their times.
+pub(crate) async fn compare(
     backup: &Backup,
     [first, second]: [RevisionSpec; 2],
     keys: KeyRange,
-    style: Style,
-) -> Result<String, String> {
+    report: &Report,
+) -> Result<(), String> {
     let old = first.resolve(backup).await?;
     let new = second.resolve(backup).await?;
     let view = async |found: &ResolvedRevision| {
@@ -65,25 +70,14 @@ async fn compare(
     let has_both = old.timeline.name == new.timeline.name
         && (new_view.base().floor..=new.revision).contains(&old.revision);
     let old_view = if has_both { None } else { Some(view(&old).await.map_err(message)?) };
-    old_view.iter().chain([&new_view]).for_each(show::warn_of_damage);
-    let old_rows = old_view.as_ref().map_or_else(|| new_view.rows_at(old.revision), View::rows);
+    old_view.iter().chain([&new_view]).for_each(|view| report.warn_of_damage(view));
+    let old_rows = rows_at(old_view.as_ref().unwrap_or(&new_view), old.revision);
+    let new_rows = report.counted("comparing", rows_at(&new_view, new.revision), 0);
     let mut changes = LastChanges::between(backup, &old, &new, keys.clone());
-    let mut count = 0;
-    for difference in differences(old_rows, new_view.rows()) {
-        let difference = difference.map_err(message)?;
-        let last_change = changes.get(&difference.kv().key).await.map_err(message)?;
-        let last_change = last_change.map(|(revision, time)| (revision, Some(time)));
-        let changed_at =
-            last_change.or_else(|| Some((difference.new.as_ref()?.mod_revision, None)));
-        if show::print(&style.difference(&difference, LABELS, changed_at)).is_err() {
-            return Ok(String::new());
-        }
-        count += 1;
-    }
-    let old = old.revision;
-    let new = new.revision;
-    Ok(match style.is_json {
-        true => String::new(),
-        false => format!("{} between revisions {old} and {new}\n", show::keys_differ(count)),
-    })
+    let last_change = async |key: &[u8]| match changes.get(key).await {
+        Ok(found) => Ok(found.map(|(revision, time)| (revision, Some(time)))),
+        Err(error) => Err(Error::Source(message(error))),
+    };
+    let states = [(old.revision, old_rows), (new.revision, new_rows)];
+    report.print_differences(states, last_change).await.map_err(|error| error.to_string())
 }

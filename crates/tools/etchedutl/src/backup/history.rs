@@ -1,137 +1,131 @@
 //! `etchedutl backup history`.
 
 use std::env::temp_dir;
+use std::io;
 
-use etched_backup::{Backup, Change, Error, KeyRange, KeyValue, Timeline, View};
+use etched_backup::{Backup, Change, Error, Timeline, View};
 use etched_command_line::cobra::{ArgumentError, FlagSpec, ParsedArguments};
-use serde_json::json;
+use etched_keys::KeyRange;
 
 use super::moment::message;
-use super::show::{self, SHOW_SECRETS, Style, base64};
-use super::{FROM, IDENTITY, TIMELINE, format_time, is_json, with_backup};
-use crate::{Failure, sanitize};
+use super::{FROM, IDENTITY, TIMELINE, with_backup};
+use crate::Failure;
+use crate::changes::history::{HistoryPrinter, When};
+use crate::changes::{Report, SHOW_SECRETS};
 
 pub(super) const FLAGS: [FlagSpec; 4] =
     [FROM.spec, IDENTITY.spec, TIMELINE.spec, SHOW_SECRETS.spec];
 
-pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
-    let style = Style::new(args, is_json(args)?);
-    let [key] = args.positionals.as_slice() else {
-        return Err(ArgumentError::Count { wanted: 1, given: args.positionals.len() }.into());
-    };
-    let found = with_backup(args, async |backup| {
-        print_all(&backup, key.as_bytes(), style).await.map_err(message)
-    })?;
-    match found {
-        true => Ok(String::new()),
-        false => Err(Failure::Failed(format!("the backup contains no changes to key {key:?}"))),
-    }
+/// The revisions whose changes were printed.
+#[derive(Debug)]
+pub(crate) struct Coverage {
+    /// The last revision of the last timeline.
+    pub(crate) last: i64,
+    /// Whether no earlier revision is missing.
+    pub(crate) is_complete: bool,
 }
 
-/// Prints all changes of a key. Returns whether any were found.
-async fn print_all(backup: &Backup, key: &[u8], style: Style) -> Result<bool, Error> {
-    let is_json = style.is_json;
-    let mut found = false;
+pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
+    Report::run(args, |report| {
+        let [key] = args.positionals.as_slice() else {
+            return Err(ArgumentError::Count { wanted: 1, given: args.positionals.len() }.into());
+        };
+        let mut printer = HistoryPrinter::new(report, false);
+        let keys = KeyRange::single(key.as_bytes());
+        with_backup(args, async |backup| {
+            print_all(&backup, &keys, &mut printer).await.map_err(message)
+        })?;
+        match printer.count {
+            0 => Err(Failure::Failed(format!("the backup contains no changes to key {key:?}"))),
+            _ => Ok(()),
+        }
+    })
+}
+
+/// Prints the changes of all timelines, and says which revisions are missing.
+pub(crate) async fn print_all(
+    backup: &Backup,
+    keys: &KeyRange,
+    printer: &mut HistoryPrinter<'_>,
+) -> Result<Coverage, Error> {
+    let report = printer.report;
+    let mut coverage = Coverage { last: 0, is_complete: true };
     let mut failure = None;
     if let Some(timeline) = backup.newest(|_| true).ok().flatten() {
         backup.check_identity(timeline).await?;
     }
     for timeline in &backup.timelines {
-        if backup.timelines.len() > 1 && !is_json {
-            let _ = show::print(&format!("timeline {}\n", timeline.name));
+        if backup.timelines.len() > 1 {
+            report.summary(&format!("timeline {}", timeline.name));
         }
-        let mut history =
-            HistoryPrinter { timeline, last: None, change_count: 0, style, is_closed: false };
+        printer.begin_timeline(timeline.name);
+        coverage.last = 0;
         // Use the revision range of each base separately. A merged range may include revisions that no single base
         // covers together.
         for span in timeline.spans_of_bases() {
-            if span.last <= history.change_count {
+            if span.last <= coverage.last {
                 continue;
             }
-            let keys = KeyRange::single(key);
-            let view =
-                match View::with_oldest_history(backup, timeline, span.last, keys, &temp_dir())
-                    .await
-                {
-                    // Continue after this error, because later bases may be readable.
-                    Err(error)
-                        if error.is_damage() || matches!(error, Error::WrongIdentity { .. }) =>
-                    {
-                        sanitize::note(&format!(
-                            "revisions up to {} are left out, because {error}",
-                            span.last
-                        ));
-                        failure = Some(error);
-                        continue;
-                    }
-                    view => view?,
-                };
-            show::warn_of_damage(&view);
-            failure = None;
-            if history.change_count > 0 && !is_json && view.base().floor > history.change_count + 1
+            failure = match print_span(backup, timeline, span.last, keys, printer, &mut coverage)
+                .await
             {
-                let first = history.change_count + 1;
-                let last = view.base().floor - 1;
-                let _ =
-                    show::print(&format!("revisions {first} to {last} are not in the backup\n"));
-            }
-            view.history(&mut |change| {
-                found = true;
-                history.print(change, view.base().revision);
-                Ok(())
-            })?;
-            history.change_count = span.last;
+                // Continue after this error, because later bases may be readable.
+                Err(error) if error.is_damage() || matches!(error, Error::WrongIdentity { .. }) => {
+                    report.note(&format!(
+                        "revisions up to {} are left out, because {error}",
+                        span.last
+                    ));
+                    coverage.is_complete = false;
+                    Some(error)
+                }
+                printed => printed.map(|()| None)?,
+            };
         }
+        coverage.is_complete &= coverage.last > 0;
     }
-    failure.map_or(Ok(found), Err)
+    failure.map_or(Ok(coverage), Err)
 }
 
-/// The output for one timeline.
-struct HistoryPrinter<'t> {
-    timeline: &'t Timeline,
-    /// The last value that was printed. It is empty after a deletion.
-    last: Option<KeyValue>,
-    /// The last revision of the timeline that was searched.
-    change_count: i64,
-    style: Style,
-    /// Whether the reader has closed the pipe.
-    is_closed: bool,
+/// Prints the changes after those that `coverage` has, up to revision `last`.
+async fn print_span(
+    backup: &Backup,
+    timeline: &Timeline,
+    last: i64,
+    keys: &KeyRange,
+    printer: &mut HistoryPrinter<'_>,
+    coverage: &mut Coverage,
+) -> Result<(), Error> {
+    let report = printer.report;
+    let view = View::with_oldest_history(backup, timeline, last, keys.clone(), &temp_dir()).await?;
+    report.warn_of_damage(&view);
+    let base = view.base();
+    if base.floor > coverage.last + 1 {
+        coverage.is_complete = false;
+        let gap =
+            format!("revisions {} to {} are not in the backup", coverage.last + 1, base.floor - 1);
+        if coverage.last == 0 || report.is_json { report.note(&gap) } else { report.summary(&gap) }
+    }
+    // A base taken after a gap also contains older changes. The exact times of a base's changes are unknown.
+    print_view(&view, printer, |change| match change.revision.main {
+        revision if revision <= coverage.last => None,
+        revision if revision <= base.revision => Some(When::Before(change.time)),
+        _ => Some(When::At(change.time)),
+    })?;
+    coverage.last = last;
+    Ok(())
 }
 
-impl HistoryPrinter<'_> {
-    /// Prints a change. Changes up to revision `base` come from the snapshot, so their exact times are unknown.
-    fn print(&mut self, change: Change, base: i64) {
-        let revision = change.revision.main;
-        // Skip changes that were already printed. A base taken after a gap also contains older changes.
-        if revision <= self.change_count || self.is_closed {
-            return;
+/// Prints those changes of a view for which `when` returns a time.
+pub(crate) fn print_view(
+    view: &View,
+    printer: &mut HistoryPrinter<'_>,
+    when: impl Fn(&Change) -> Option<When>,
+) -> Result<(), Error> {
+    let mut is_read = true;
+    view.history(&mut |change| {
+        if let Some(when) = when(&change).filter(|_| is_read) {
+            is_read = printer.print(change.event, when).map_err(io::Error::other)?.is_continue();
         }
-        let at = (revision > base).then(|| format_time(change.time));
-        let time_text =
-            at.clone().unwrap_or_else(|| format!("before {}", format_time(change.time)));
-        let kv = change.into_value();
-        let text = if self.style.is_json {
-            let is_masked = self.style.masks([self.last.as_ref(), kv.as_ref()]) && kv.is_some();
-            let line = json!({
-                "timeline": self.timeline.name.to_string(),
-                "revision": revision,
-                "time": at,
-                "version": kv.as_ref().map(|kv| kv.version),
-                "value": kv.as_ref().filter(|_| !is_masked).map(|kv| base64(&kv.value)),
-                "isMasked": is_masked,
-            });
-            format!("{line}\n")
-        } else {
-            format!("revision {revision}, {time_text}: {}", self.describe(kv.as_ref()))
-        };
-        self.is_closed = show::print(&text).is_err();
-        self.last = kv;
-    }
-
-    fn describe(&self, kv: Option<&KeyValue>) -> String {
-        let Some(kv) = kv else { return "deleted\n".to_owned() };
-        let word = if kv.version == 1 { "created" } else { "changed" };
-        let old = self.last.as_ref().filter(|_| kv.version > 1);
-        format!("{word}\n{}", self.style.value(old, kv))
-    }
+        Ok(())
+    })
 }

@@ -6,15 +6,15 @@
 //! The `etched-backup` crate implements the operations. This module defines the flags and formats the output.
 
 mod bump;
-mod diff;
-mod history;
+pub(crate) mod diff;
+pub(crate) mod history;
 mod last_changes;
 mod list;
 mod moment;
 mod prune;
 mod restore;
+mod restore_keys;
 mod run;
-mod show;
 mod status;
 mod times;
 mod verify;
@@ -22,17 +22,19 @@ mod verify;
 use std::fs::File;
 use std::io::Read as _;
 
-use etched_backup::{Backup, Encryption, Millis, Repository};
+use etched_backup::{Backup, Encryption, Millis, Repository, View};
 use etched_command_line::cobra::{ArgumentError, Flag, FlagSpec, FlagType as _, ParsedArguments};
 use etched_command_line::flags;
 use etched_command_line::go_values::io_reason;
-use jiff::Timestamp;
+use etched_keys::{Rows, rows_of};
 
 use crate::Failure;
+use crate::changes::show::format_time;
 use crate::output::Format;
 use crate::usage::{Command, WRITE_OUT};
 
-pub(crate) use moment::describe_abandoned;
+pub(crate) use moment::{RevisionSpec, describe_abandoned, message};
+pub(crate) use restore_keys::check_cluster;
 
 /// Maximum number of bytes read from a key file. The rest is ignored.
 const KEY_FILE_BYTES: u64 = 1 << 20;
@@ -42,7 +44,7 @@ flags! {
     FROM = "from", String, "",
         "Required. Location of the backup: a directory, or an s3://, gs:// or az:// URL";
     /// Selects one of the timelines in a backup.
-    TIMELINE = "timeline", String, "",
+    pub(crate) TIMELINE = "timeline", String, "",
         "Timeline to use, as named by \"backup list\". Defaults to the most recently written timeline, or to the one that was active at the given time";
     /// The secret keys of a command that reads a backup.
     pub(crate) IDENTITY = "identity", Vec<String>, "",
@@ -101,19 +103,25 @@ pub(crate) const BACKUP: Command = Command::group(
 
 /// Returns the arguments of the subcommand `name`, if it would use all of them as written.
 fn check<'a>(name: &str, args: &'a ParsedArguments) -> Result<&'a ParsedArguments, Failure> {
-    refuse_ignored(name, args).map(|()| args).map_err(Failure::BadArguments)
+    refuse_ignored("backup", name, args).map(|()| args).map_err(Failure::BadArguments)
 }
 
 /// Rejects arguments that would be partly ignored or altered.
-fn refuse_ignored(name: &str, args: &ParsedArguments) -> Result<(), String> {
+pub(crate) fn refuse_ignored(
+    group: &str,
+    name: &str,
+    args: &ParsedArguments,
+) -> Result<(), String> {
     if let Some(invalid) = std::env::args_os().find(|argument| argument.to_str().is_none()) {
         return Err(format!(
             "the argument {invalid:?} is not UTF-8; for such a key, specify a shorter prefix"
         ));
     }
-    if let Some(word) = args.positionals.first().filter(|_| !matches!(name, "diff" | "history")) {
+    if let Some(word) =
+        args.positionals.first().filter(|_| !matches!(name, "diff" | "history" | "import"))
+    {
         return Err(format!(
-            "backup {name} takes only flags, not {word:?}; a value with a space needs quotes"
+            "{group} {name} takes only flags, not {word:?}; a value with a space needs quotes"
         ));
     }
     for flag in SINGLE_VALUE_FLAGS {
@@ -126,7 +134,7 @@ fn refuse_ignored(name: &str, args: &ParsedArguments) -> Result<(), String> {
             return Err(format!("--{flag}: the value is empty, but a key is required"));
         }
     }
-    for flag in ["data-dir", "wal-dir", "snapshot-file"] {
+    for flag in ["data-dir", "wal-dir", "snapshot-file", "output"] {
         let mut paths = args.occurrences(flag).filter_map(String::from_value);
         if paths.any(|path| path.starts_with("~/") || path.contains("://")) {
             return Err(format!("--{flag} requires a local path, without ~"));
@@ -166,13 +174,9 @@ fn required<'g>(args: &'g ParsedArguments, flag: &Flag<String>) -> Result<&'g st
     }
 }
 
-/// Opens the backup named by `--from`, and runs an operation on it.
-fn with_backup<T, E: std::fmt::Display>(
-    args: &ParsedArguments,
-    work: impl AsyncFnOnce(Backup) -> Result<T, E>,
-) -> Result<T, Failure> {
+/// Opens the backup named by `--from`.
+pub(crate) async fn open(args: &ParsedArguments) -> Result<Backup, Failure> {
     let location = required(args, &FROM)?;
-    let failed = |error: &dyn std::fmt::Display| Failure::Failed(error.to_string());
     let encryption = identities(args)?;
     let opened = async {
         let backup =
@@ -182,11 +186,22 @@ fn with_backup<T, E: std::fmt::Display>(
             name => backup.select_timeline(name),
         }
     };
-    etched_backup::block_on(async {
-        let backup = opened.await.map_err(|error| failed(&error))?;
-        work(backup).await.map_err(|error| failed(&error))
-    })
-    .map_err(|error| failed(&error))?
+    opened.await.map_err(|error| Failure::Failed(error.to_string()))
+}
+
+/// Opens the backup named by `--from`, and runs an operation on it.
+fn with_backup<T, E: std::fmt::Display>(
+    args: &ParsedArguments,
+    work: impl AsyncFnOnce(Backup) -> Result<T, E>,
+) -> Result<T, Failure> {
+    let failed = |error: &dyn std::fmt::Display| Failure::Failed(error.to_string());
+    let run = async { work(open(args).await?).await.map_err(|error| failed(&error)) };
+    etched_backup::block_on(run).map_err(|error| failed(&error))?
+}
+
+/// The keys of a view at one of its revisions.
+pub(crate) fn rows_at(view: &View, revision: i64) -> Rows<'_> {
+    rows_of(view.rows_at(revision).map(|row| row.map_err(message)))
 }
 
 /// Whether JSON output is selected, for commands that support only simple and JSON output.
@@ -197,12 +212,6 @@ fn is_json(args: &ParsedArguments) -> Result<bool, Failure> {
         }
         format => Ok(format == Format::Json),
     }
-}
-
-/// A time as RFC 3339, in whole seconds.
-fn format_time(time: Millis) -> String {
-    let time = Timestamp::from_second(time.div_euclid(1000)).unwrap_or_default();
-    time.to_string()
 }
 
 /// Formats a time rounded up to a whole second, so that the result can be passed to `--at`.

@@ -20,7 +20,7 @@ flags! {
 
 /// The revision or time that the user specified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RevisionSpec {
+pub(crate) enum RevisionSpec {
     /// The newest revision of the backup.
     Last,
     Revision(i64),
@@ -30,16 +30,16 @@ pub(super) enum RevisionSpec {
 }
 
 /// A revision that exists in the backup, together with its timeline.
-pub(super) struct ResolvedRevision {
-    pub(super) timeline: Timeline,
-    pub(super) revision: i64,
+pub(crate) struct ResolvedRevision {
+    pub(crate) timeline: Timeline,
+    pub(crate) revision: i64,
     /// The backup's end time, if the user specified no other point in time.
     pub(super) end: Option<Millis>,
 }
 
 impl RevisionSpec {
     /// The value of `--at` or `--revision`.
-    pub(super) fn from_flags(args: &ParsedArguments) -> Result<Self, Failure> {
+    pub(crate) fn from_flags(args: &ParsedArguments) -> Result<Self, Failure> {
         let revision = i64::try_from(args.get(&REVISION)).unwrap_or(i64::MAX);
         match (args.text(&AT), revision) {
             ("", 0) => Ok(Self::Last),
@@ -80,7 +80,7 @@ impl RevisionSpec {
     }
 
     /// Resolves the revision. Tells the user how the time was interpreted, and warns if the revision is uncertain.
-    pub(super) async fn resolve(self, backup: &Backup) -> Result<ResolvedRevision, String> {
+    pub(crate) async fn resolve(self, backup: &Backup) -> Result<ResolvedRevision, String> {
         let has_revision =
             |revision| move |timeline: &Timeline| timeline.newest_base(revision).is_ok();
         let mut notes = Vec::new();
@@ -180,7 +180,7 @@ pub(super) fn clock_overlap_warning((since, until): (Millis, Millis)) -> String 
 }
 
 /// Formats an error, adding the relevant times or the temporary directory.
-pub(super) fn message(error: Error) -> String {
+pub(crate) fn message(error: Error) -> String {
     match error {
         Error::BeforeBegin { begin } => format!("{error} ({})", format_time_ceil(begin)),
         Error::AfterEnd { end } => format!("{error} ({})", format_time(end)),

@@ -1,25 +1,21 @@
 //! `etchedutl backup restore`: restores into a data directory or a snapshot file. With `--prefix` or `--only-key`,
 //! restores into a running cluster.
 
-use std::env::temp_dir;
-use std::io::{Write as _, stderr};
 use std::path::Path;
 
-use etched_backup::locks::is_named_like_lock;
 use etched_backup::{
-    Difference, Error, HistoryRetention, KeyRange, KeysPlan, KeysRestored, RestoreError, Restored,
-    TargetServer, UNKNOWN_TTL, View, cluster_id, restore, restore_keys, restore_snapshot,
+    Error, HistoryRetention, RestoreError, Restored, TargetServer, UNKNOWN_TTL, restore,
+    restore_snapshot,
 };
 use etched_command_line::cobra::{Flag, FlagSpec, ParsedArguments};
 use etched_command_line::flags;
+use etched_keys::KeyRange;
 use serde_json::json;
 
-use super::bump;
 use super::moment::{AT, REVISION, ResolvedRevision, RevisionSpec, message};
-use super::show::{self, ChangeLabels, SHOW_SECRETS, Style};
-use super::{FROM, IDENTITY, TIMELINE, format_time, is_json, with_backup};
+use super::restore_keys::{self, FLAGS as CLUSTER_FLAGS};
+use super::{FROM, IDENTITY, TIMELINE, bump, format_time, is_json, with_backup};
 use crate::Failure;
-use crate::access::{self, client_config};
 use crate::progress::with_progress_bar;
 use crate::restore as directory;
 use crate::usage::concat_flags;
@@ -46,19 +42,12 @@ flags! {
 flags! {
     TO = "to", String, "etched",
         "Server that will use the data directory: etched, etcd, or a version from etcd-3.4 to etcd-3.7";
-    APPLY = "apply", bool, "", "With --prefix or --only-key: write the changes to the cluster";
-    SHOWN = "shown", u64, "0",
-        "With --apply: the revision at which the changes were previewed. The restore stops if a key has changed since then";
-    ALLOW_LOCK = "allow-lock", bool, "",
-        "With --only-key: restore the key although it looks like a lock. A restored lock can block clients, or get two holders";
-    ALLOW_LARGE = "allow-large-values", bool, "",
-        "With --apply: also write values that are too large for a transaction, which can overwrite a concurrent write";
 }
 
 pub(super) const FLAGS: [FlagSpec; 37] =
     concat_flags(&[&SELECTION_FLAGS, &DIRECTORY_FLAGS, &CLUSTER_FLAGS]);
 
-/// Flags that apply only to a restore into a directory, followed by those that apply only to a restore into a cluster.
+/// Flags that apply only to a restore into a directory.
 const DIRECTORY_FLAGS: [FlagSpec; 9] = [
     TO.spec,
     directory::DATA_DIR.spec,
@@ -70,12 +59,6 @@ const DIRECTORY_FLAGS: [FlagSpec; 9] = [
     bump::BUMP.spec,
     bump::COMPACTED.spec,
 ];
-const CLUSTER_FLAGS: [FlagSpec; 19] = concat_flags(&[
-    &[APPLY.spec, SHOWN.spec, ALLOW_LOCK.spec, ALLOW_LARGE.spec, SHOW_SECRETS.spec],
-    &access::FLAGS,
-]);
-
-const PLAN_LABELS: ChangeLabels = ["create", "change", "delete"];
 
 pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
     let is_json = is_json(args)?;
@@ -92,7 +75,7 @@ pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
         _ => return Err(bad_arguments("--prefix and --only-key cannot be used together")),
     };
     if let Some(keys) = keys {
-        return into_cluster(args, revision_spec, keys, is_json);
+        return into_cluster(args, revision_spec, keys);
     }
     if let Some(name) = first_specified(args, &CLUSTER_FLAGS) {
         let explanation = match name {
@@ -260,9 +243,7 @@ fn into_cluster(
     args: &ParsedArguments,
     revision_spec: RevisionSpec,
     keys: KeyRange,
-    is_json: bool,
 ) -> Result<String, Failure> {
-    let access = client_config(args)?;
     if let Some(name) = first_specified(args, &DIRECTORY_FLAGS)
         .or(first_specified(args, &[SNAPSHOT.spec, COMPACT.spec]))
     {
@@ -271,91 +252,5 @@ fn into_cluster(
         );
         return Err(bad_arguments(&text));
     }
-    let apply = args.get(&APPLY);
-    let preview_revision = i64::try_from(args.get(&SHOWN)).ok().filter(|revision| *revision > 0);
-    if preview_revision.is_some() && !apply {
-        return Err(bad_arguments("--shown needs --apply"));
-    }
-    let is_single_key = args.has(&ONLY_KEY);
-    let allows_lock = args.get(&ALLOW_LOCK);
-    if allows_lock && !is_single_key {
-        return Err(bad_arguments("--allow-lock needs --only-key"));
-    }
-    let plan = KeysPlan { preview_revision, apply, allows_large_values: args.get(&ALLOW_LARGE) };
-    let style = Style::new(args, is_json);
-    let mut choose = |difference: &Difference| print_and_select(difference, allows_lock, style);
-    let (resolved, restored) = with_backup(args, async |backup| {
-        let resolved = revision_spec.resolve(&backup).await?;
-        let name = resolved.timeline.name;
-        let id = cluster_id(&access).await;
-        let id = id.map_err(|error| format!("cannot use the cluster: {error}"))?;
-        if id != name.cluster && args.text(&TIMELINE).is_empty() {
-            return Err(format!(
-                "the backup belongs to cluster {:x}, not to cluster {id:x}; to restore its keys there anyway, add \
-                 --timeline {name}",
-                name.cluster
-            ));
-        }
-        let view =
-            View::at(&backup, &resolved.timeline, resolved.revision, keys, &temp_dir()).await;
-        let view = view.map_err(message)?;
-        show::warn_of_damage(&view);
-        let restored = restore_keys(&view, &access, plan, &mut choose).await;
-        Ok::<_, String>((resolved, restored.map_err(|error| error.to_string())?))
-    })?;
-    if is_single_key && restored.skipped > 0 {
-        let text =
-            "the key was not restored: a restored lock can block clients, or get two holders";
-        return Err(Failure::Failed(text.to_owned()));
-    }
-    eprint!("{}", leases_text(restored.unknown_leases));
-    Ok(if is_json { String::new() } else { keys_text(&resolved, restored, apply, is_single_key) })
-}
-
-/// Prints the action for a key, and returns whether to restore the key.
-fn print_and_select(difference: &Difference, allows_lock: bool, style: Style) -> bool {
-    // A closed pipe must not stop a restore half way.
-    if !allows_lock && difference.old.iter().chain(&difference.new).any(is_named_like_lock) {
-        let key = show::key(&difference.kv().key);
-        let _ = writeln!(
-            stderr(),
-            "skip {key}: it looks like a lock; if it is not a lock, restore it with --only-key and --allow-lock"
-        );
-        return false;
-    }
-    let _ = show::print(&style.difference(difference, PLAN_LABELS, None));
-    true
-}
-
-fn keys_text(
-    resolved: &ResolvedRevision,
-    restored: KeysRestored,
-    apply: bool,
-    is_single_key: bool,
-) -> String {
-    let from = resolved.revision;
-    let KeysRestored { revision, keys, has_keys, .. } = restored;
-    match keys {
-        0 if !has_keys && is_single_key => {
-            format!("nothing to restore: neither the cluster nor revision {from} has this key\n")
-        }
-        0 if !has_keys => {
-            format!(
-                "nothing to restore: neither the cluster nor revision {from} has a key with this prefix\n"
-            )
-        }
-        0 if restored.skipped > 0 => {
-            format!("nothing to restore: only the skipped keys differ from revision {from}\n")
-        }
-        0 if resolved.end.is_some() => format!(
-            "nothing to restore: all keys are as at revision {from}, the last one in the backup; use --at or --revision to select an earlier one\n"
-        ),
-        0 => format!("nothing to restore: all keys are as at revision {from}\n"),
-        1 if apply => format!("restored 1 key as it was at revision {from}\n"),
-        _ if apply => format!("restored {keys} keys as they were at revision {from}\n"),
-        _ => format!(
-            "{} from revision {from}. Nothing has changed yet: to restore, add --apply --shown {revision}\n",
-            show::keys_differ(keys)
-        ),
-    }
+    restore_keys::run(args, revision_spec, &keys, args.has(&ONLY_KEY))
 }

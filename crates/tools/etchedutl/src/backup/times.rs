@@ -10,7 +10,7 @@ const SECONDS_DIGITS: usize = 10;
 
 /// A time that a user has given.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct TimeArgument {
+pub(crate) struct TimeArgument {
     pub(super) timestamp: Timestamp,
     /// The UTC offset of the time zone in which the time was interpreted.
     offset: Offset,

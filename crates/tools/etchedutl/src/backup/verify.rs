@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::list::shown_pauses;
 use super::moment::{abandoned_message, clock_overlap_warning};
-use super::{FROM, IDENTITY, TIMELINE, format_time, format_time_ceil, is_json, show, with_backup};
+use super::{FROM, IDENTITY, TIMELINE, format_time, format_time_ceil, is_json, with_backup};
 use crate::access::{self, explicit_client_config};
 use crate::usage::concat_flags;
 use crate::{Failure, sanitize};
@@ -124,7 +124,7 @@ async fn verify_all_bases(backup: &Backup, is_json: bool) -> Result<(), String> 
                 }
                 Err(error) => format!("timeline {name}, base of {at}: {error}"),
             };
-            let _ = show::print(&(line + "\n"));
+            sanitize::print(&(line + "\n"));
         }
         if timeline.bases.is_empty() {
             eprintln!("warning: timeline {} has no base, so it cannot be restored", timeline.name);
@@ -144,7 +144,7 @@ async fn verify_all_bases(backup: &Backup, is_json: bool) -> Result<(), String> 
             )),
         }
         if !is_json {
-            let _ = show::print(&extent_text(timeline));
+            sanitize::print(&extent_text(timeline));
         }
     }
     let now = backup.reopen().await.map_err(|error| error.to_string())?;

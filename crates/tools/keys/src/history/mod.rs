@@ -12,7 +12,9 @@ use etched_proto::mvccpb::KeyValue;
 use etched_proto::mvccpb::event::EventType;
 
 pub use etched_proto::mvccpb::Event;
-pub use recent::{Earlier, PAGE_CHANGES_MAX, RecentChange, RecentPage, recent_changes};
+pub use recent::{
+    Earlier, PAGE_CHANGES_MAX, RecentChange, RecentPage, last_deletion, recent_changes,
+};
 pub use replay::Replay;
 
 use crate::compare::Action;

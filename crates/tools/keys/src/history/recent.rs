@@ -79,7 +79,7 @@ pub async fn recent_changes<C: Cluster>(
             continue;
         }
         let end = if is_thorough { oldest.max(at - PROBES) } else { oldest };
-        let (deletion, is_sampled) = last_deletion(cluster, key, end, at).await?;
+        let (deletion, is_sampled) = last_deletion(cluster, key, &Bytes::new(), end, at).await?;
         page.is_sampled |= is_sampled;
         if let Some(revision) = deletion {
             page.changes.push(RecentChange::Deletion { revision });
@@ -96,11 +96,15 @@ pub async fn recent_changes<C: Cluster>(
     Ok(RecentPage { earlier, ..page })
 }
 
-/// For a key that is absent at revision `from`, searches the revisions after `oldest` for its deletion. Also returns
-/// whether the search skipped any later revisions.
-async fn last_deletion<C: Cluster>(
+/// For a range that is empty at revision `from`, searches the revisions after `oldest` for the one that emptied it. Also
+/// returns whether the search skipped any later revisions. An empty `range_end` selects a single key.
+///
+/// # Errors
+/// The cluster's error.
+pub async fn last_deletion<C: Cluster>(
     cluster: &C,
     key: &Bytes,
+    range_end: &Bytes,
     oldest: i64,
     from: i64,
 ) -> Result<(Option<i64>, bool), C::Error> {
@@ -108,7 +112,7 @@ async fn last_deletion<C: Cluster>(
     let mut probed = 0;
     for probes in probes(oldest, from).chunks(PROBES_PER_TXN) {
         let mut existing_at = None;
-        for (at, exists) in probes.iter().zip(exists(cluster, key, probes).await?) {
+        for (at, exists) in probes.iter().zip(exists(cluster, key, range_end, probes).await?) {
             if exists {
                 existing_at = Some(*at);
                 break;
@@ -119,7 +123,7 @@ async fn last_deletion<C: Cluster>(
         let Some(mut existing_at) = existing_at else { continue };
         while missing - existing_at > 1 {
             let middle = existing_at.midpoint(missing);
-            match *exists(cluster, key, &[middle]).await? {
+            match *exists(cluster, key, range_end, &[middle]).await? {
                 [true] => existing_at = middle,
                 _ => (missing, probed) = (middle, probed + 1),
             }
@@ -142,10 +146,18 @@ fn probes(oldest: i64, from: i64) -> Vec<i64> {
     probes
 }
 
-/// Checks in a single request whether the key existed at each of these revisions.
-async fn exists<C: Cluster>(cluster: &C, key: &Bytes, at: &[i64]) -> Result<Vec<bool>, C::Error> {
+/// Checks in a single request whether the range had a key at each of these revisions.
+async fn exists<C: Cluster>(
+    cluster: &C,
+    key: &Bytes,
+    range_end: &Bytes,
+    at: &[i64],
+) -> Result<Vec<bool>, C::Error> {
     let operations = at.iter().map(|revision| pb::RequestOp {
-        request: Some(pb::request_op::Request::RequestRange(probe(key, *revision))),
+        request: Some(pb::request_op::Request::RequestRange(pb::RangeRequest {
+            range_end: range_end.clone(),
+            ..probe(key, *revision)
+        })),
     });
     let request = pb::TxnRequest { success: operations.collect(), ..Default::default() };
     let response = cluster.read_txn(request).await?;
