@@ -192,6 +192,7 @@ const tests = {
       await page.getByRole("alert").getByText(text).waitFor();
       assert.ok(await page.getByRole("button", { name: "Write" }).isDisabled());
       for (const _ of ["review", "editor"]) await page.getByRole("button", { name: "Cancel" }).click();
+      await page.getByRole("button", { name: "Discard" }).click();
     };
     await store.put("/app/theirs", "old");
     await show(page, routeOf("/app/theirs"));
@@ -285,19 +286,19 @@ const tests = {
   },
 
   async "a failed request shows its error, and can be retried"({ page }) {
-    const fail = (route) => route.abort();
+    const fail = (route) => route.fulfill({ status: 422, json: { error: "The request was rejected." } });
     await show(page, routeOf("/app/counter", "?tab=history"));
     const older = page.getByRole("button", { name: "Older revisions" });
     await older.waitFor();
     await page.route("**/api/history", fail);
     await older.click();
-    await page.getByRole("alert").getByText("The console is not responding").waitFor();
+    await page.getByRole("alert").getByText("The request was rejected.").waitFor();
     await page.unroute("**/api/history");
     await page.getByRole("button", { name: "Try again" }).click();
     await page.getByRole("listitem").filter({ hasText: "created" }).waitFor();
     await page.route("**/api/keys", fail);
     await show(page, prefixOf("/registry"));
-    await page.getByRole("alert").getByText("The console is not responding").waitFor();
+    await page.getByRole("alert").getByText("The request was rejected.").waitFor();
     await page.unroute("**/api/keys");
     await show(page, prefixOf("/"));
     await row(page, "registry/").waitFor();
@@ -308,6 +309,19 @@ const tests = {
     await page.unroute("**/api/keys");
     await failed.click();
     await row(page, "pods/").waitFor();
+  },
+
+  async "a history continues by itself after the connection to the console was lost"({ page }) {
+    await show(page, routeOf("/app/counter", "?tab=history"));
+    await page.getByText("+ 25").waitFor();
+    await page.route("**/api/{history,difference}", (route) => route.abort());
+    await page.getByText("version 24").click();
+    await page.getByRole("button", { name: "Older revisions" }).click();
+    await page.getByRole("alert").getByText("The console is not responding").nth(1).waitFor();
+    await page.unroute("**/api/{history,difference}");
+    await page.getByText("+ 24").waitFor();
+    await page.getByRole("listitem").filter({ hasText: "created" }).waitFor();
+    assert.equal(await page.getByRole("alert").count(), 0);
   },
 
   async "the Live tab shows events as they happen"({ page }) {

@@ -1,5 +1,5 @@
 // Package console tests the page of `etchedutl console` in Chromium, on etcd and on etched: browser.mjs, access.mjs,
-// incidents.mjs, backup.mjs and rights.mjs have the tests.
+// tasks.mjs, incidents.mjs, backup.mjs and rights.mjs have the tests.
 //
 // Without Chromium, Node.js and npm, the tests are skipped. What they need from npm is installed once, and kept beside the
 // other tools of these tests.
@@ -8,6 +8,8 @@ package console
 import (
 	"encoding/json"
 	"fmt"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -148,6 +150,20 @@ func TestThePageWorksInABrowser(t *testing.T) {
 			environment = append(environment, "KINDS="+examples(t))
 		}
 		browse(t, "browser.mjs", members, environment...)
+	})
+}
+
+func TestEverydayTasksWorkInABrowser(t *testing.T) {
+	onClusters(t, map[Kind]int{Etcd: GateOrAll(0, 1), Etched: 1}, func(t *testing.T, members []*Server) {
+		if len(members) > 1 {
+			return
+		}
+		routes := http.NewServeMux()
+		routes.HandleFunc("/stop", func(http.ResponseWriter, *http.Request) { members[0].Kill() })
+		routes.HandleFunc("/start", func(http.ResponseWriter, *http.Request) { members[0].Restart(t) })
+		control := httptest.NewServer(routes)
+		defer control.Close()
+		browse(t, "tasks.mjs", members, "CONTROL="+control.URL)
 	})
 }
 

@@ -176,7 +176,7 @@ const tests = {
         .waitFor();
     await rows(page, "Queue of /leader").filter({ hasText: "node-7" }).waitFor();
     await picture(page, "locks");
-    await click(page, "Revoke the lease…");
+    await page.locator(".lock").filter({ hasText: "/locks/billing" }).getByText("Revoke the lease…").click();
     await page
       .getByRole("dialog")
       .getByText(`/locks/billing/${hex(leases[0])}`)

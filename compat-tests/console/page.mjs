@@ -58,7 +58,11 @@ export async function newPage(address) {
   const page = await browser.newPage({ viewport: SCREEN, timezoneId: "UTC" });
   page.setDefaultTimeout(30_000);
   page.on("pageerror", (error) => faults.push(error.message));
-  page.on("dialog", (dialog) => faults.push(dialog.message()));
+  page.on("dialog", (dialog) => {
+    faults.push(`${dialog.type()} ${dialog.message()}`);
+    // An unanswered question would block the reload after a failed test.
+    return dialog.accept();
+  });
   const folder = process.env.PAGE;
   if (folder) {
     const name = (route) => new URL(route.request().url()).pathname;

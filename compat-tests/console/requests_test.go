@@ -87,6 +87,35 @@ func TestConsoleListsLocksAndRefusesToRestoreThem(t *testing.T) {
 	require.Equal(t, []string{"/locks/readme", "/services/clock"}, keys)
 }
 
+func TestConsoleRestoresDeletedKeyOnlyWithItsLease(t *testing.T) {
+	NeedsEtched(t)
+	server := Start(t, Etched)
+	c := startConsoleAt(t, server)
+	key := []byte("/services/web")
+	restore := fields{"key": key, "seen": 0, "to": fields{"revision": c.put(string(key), "address", c.lease)}}
+	must(c.kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: key}))
+	c.ask("change", restore)
+	require.Equal(t, c.lease, must(c.kv.Range(t.Context(), &pb.RangeRequest{Key: key})).Kvs[0].Lease)
+	must(pb.NewLeaseClient(server.Dial(t)).LeaseRevoke(t.Context(), &pb.LeaseRevokeRequest{ID: c.lease}))
+	require.Contains(t, c.ask("change", restore), "lease has ended")
+	require.Empty(t, must(c.kv.Range(t.Context(), &pb.RangeRequest{Key: key})).Kvs)
+}
+
+func TestConsoleWritesNoValueWithoutAGuard(t *testing.T) {
+	NeedsEtched(t)
+	c := startConsoleAt(t, Start(t, Etched, "--max-request-bytes", "20000"))
+	c.put("/large", strings.Repeat("x", 19970), 0)
+	revision := c.put("/small", "x", 0)
+	all := []byte("0")
+	must(c.kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("/"), RangeEnd: all}))
+	change := fields{"key": []byte("/large"), "seen": 0, "to": fields{"revision": revision}}
+	require.Contains(t, c.ask("change", change), "too large for a transaction")
+	require.Contains(t, c.ask("undelete", fields{"prefix": []byte("/"), "revision": revision, "shown": revision + 1}), `"too_large":1`)
+	kvs := must(c.kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("/"), RangeEnd: all})).Kvs
+	require.Len(t, kvs, 1)
+	require.Equal(t, "/small", string(kvs[0].Key))
+}
+
 func TestConsoleHidesUndecodableSecret(t *testing.T) {
 	c := startConsole(t)
 	for key, value := range map[string]string{

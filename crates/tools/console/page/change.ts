@@ -1,6 +1,6 @@
 // Modifies keys. Each change is previewed and confirmed first, and is rejected if the key was modified in the meantime.
 
-import { post } from "./api.js";
+import { hasStatus, post, retrying, UNAVAILABLE } from "./api.js";
 import { loading } from "./clock.js";
 import { type Difference, differenceOf } from "./difference.js";
 import { button, element, notify, path, problem, quiet } from "./element.js";
@@ -20,45 +20,60 @@ interface Confirmation {
   title: string;
   /** The label of the confirmation button. */
   action: string;
+  /** The label of the button that closes the dialog. */
+  refusal?: string;
   isRisky: boolean;
+  /** It is repeated after an outage. */
   preview: Step<HTMLElement[]>;
   act: Step<void>;
 }
 
 /** Shows a preview in a dialog, and applies the change if the user confirms. Resolves when the dialog closes. */
-export async function confirmation({ title, action, isRisky, preview, act }: Confirmation): Promise<void> {
+export async function confirmation({
+  title,
+  action,
+  refusal = "Cancel",
+  isRisky,
+  preview,
+  act,
+}: Confirmation): Promise<void> {
   const closed = new AbortController();
   const dialog = element("dialog", { class: "change", "aria-labelledby": "change-title" });
   const ended = new Promise((resolve) => dialog.addEventListener("close", resolve));
+  const content = element("div", { class: "preview" });
   const message = element("div", {}, loading());
   const report = (text: string) => message.replaceChildren(quiet(text));
+  const fail = (error: unknown) => message.replaceChildren(problem(error));
+  const prepare = (...notes: HTMLElement[]) =>
+    retrying(() => preview(report, closed.signal), fail, closed.signal).then((parts) => {
+      content.replaceChildren(...parts);
+      message.replaceChildren(...notes);
+      submit.disabled = false;
+    }, fail);
   const write = async () => {
     submit.disabled = true;
     try {
       await act(report, closed.signal);
       dialog.close();
     } catch (error) {
-      if (dialog.open) message.replaceChildren(problem(error));
-      else throw error;
+      if (!dialog.open) throw error;
+      fail(error);
+      // A write is never repeated without the user, and the keys may have changed during an outage.
+      if (hasStatus(error, UNAVAILABLE)) await prepare(quiet("The cluster is available again. Confirm once more."));
+      else submit.disabled = false;
     }
   };
   const submit = button(action, () => void write(), { class: isRisky ? "risky" : "main", disabled: true });
-  const cancel = button("Cancel", () => dialog.close(), { autofocus: true });
+  const cancel = button(refusal, () => dialog.close(), { autofocus: true });
   dialog.append(
     element("h2", { id: "change-title" }, title),
+    content,
     message,
     element("div", { class: "bar end" }, cancel, submit),
   );
   document.body.append(dialog);
   dialog.showModal();
-  preview(report, closed.signal).then(
-    (parts) => {
-      message.replaceChildren();
-      message.before(...parts);
-      submit.disabled = false;
-    },
-    (error) => message.replaceChildren(problem(error)),
-  );
+  void prepare();
   await ended;
   closed.abort();
   dialog.remove();
@@ -132,6 +147,31 @@ function indented(json: string): string {
   });
 }
 
+/**
+ * Asks before Escape, or leaving the page, discards what the user has typed in an editor. Returns a function that
+ * closes the editor in the same way.
+ */
+function guardDraft(editor: HTMLDialogElement, isChanged: () => boolean): () => void {
+  const act = async () => editor.close();
+  const close = () => {
+    if (!isChanged()) return editor.close();
+    const preview = async () => [element("p", {}, "What you have typed has not been written.")];
+    const labels = { title: "Discard your changes?", action: "Discard", refusal: "Keep editing" };
+    void confirmation({ ...labels, isRisky: true, preview, act });
+  };
+  // Browsers let a page veto only the first of several close requests, so they are disabled altogether.
+  editor.setAttribute("closedby", "none");
+  editor.addEventListener("keydown", (event) => {
+    if (event.key !== "Escape" || event.isComposing) return;
+    event.preventDefault();
+    close();
+  });
+  const warn = (event: Event) => isChanged() && event.preventDefault();
+  addEventListener("beforeunload", warn);
+  editor.addEventListener("close", () => removeEventListener("beforeunload", warn));
+  return close;
+}
+
 /** Opens an editor for the key's value, or for a new key if `key` is null. */
 export async function edit(key: Key | null, changed: (key: Key) => void): Promise<void> {
   let text = "";
@@ -154,6 +194,8 @@ export async function edit(key: Key | null, changed: (key: Key) => void): Promis
   const field = element("textarea", { rows: 16, spellcheck: "false", "aria-label": "Value" });
   const isCompact = /^[[{]/.test(text) && text.length < INDENTED_MAX && compact(text) === text;
   field.value = isCompact ? indented(text) : text;
+  const initial = field.value;
+  const close = guardDraft(dialog, () => field.value !== initial || name.value !== "");
   const review = async () => {
     const target = key ?? parse(name.value);
     if (target === "") return name.focus();
@@ -176,7 +218,7 @@ export async function edit(key: Key | null, changed: (key: Key) => void): Promis
     element(
       "div",
       { class: "bar end" },
-      button("Cancel", () => dialog.close()),
+      button("Cancel", close),
       button("Review…", () => void review(), { class: "main" }),
     ),
   );

@@ -1,6 +1,6 @@
 // Refreshes the displayed data periodically, and shows its age when refreshing fails.
 
-import { element, problem } from "./element.js";
+import { element, messageOf, problem } from "./element.js";
 import { duration, time } from "./text.js";
 
 /**
@@ -71,7 +71,7 @@ export class Age {
   }
 
   failed(error: unknown): void {
-    this.error = error instanceof Error ? error.message : String(error);
+    this.error = messageOf(error);
   }
 
   get isStale(): boolean {

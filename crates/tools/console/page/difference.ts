@@ -1,6 +1,6 @@
 // Renders a line-by-line diff of two values.
 
-import { button, element, problem, quiet } from "./element.js";
+import { button, element, quiet } from "./element.js";
 
 import { counted } from "./text.js";
 
@@ -26,7 +26,7 @@ function codeOf(character: string): string {
 export function differenceOf(difference: Difference, unmasked: () => Promise<Difference>): HTMLElement {
   if (!difference.is_masked) return linesOf(difference);
   const reveal = async () => {
-    const shown = await unmasked().then(linesOf, problem);
+    const shown = linesOf(await unmasked());
     container.replaceWith(shown);
     shown.focus();
   };

@@ -101,6 +101,8 @@ export async function copy(text: string): Promise<void> {
   notify("Copied");
 }
 
+export const messageOf = (error: unknown): string => (error instanceof Error ? error.message : String(error));
+
 export function problem(error: unknown): HTMLElement {
-  return element("p", { class: "problem", role: "alert" }, error instanceof Error ? error.message : String(error));
+  return element("p", { class: "problem", role: "alert" }, messageOf(error));
 }

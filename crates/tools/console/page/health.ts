@@ -5,7 +5,7 @@
 
 import { post } from "./api.js";
 import { Age, pause, update } from "./clock.js";
-import { element } from "./element.js";
+import { element, messageOf } from "./element.js";
 
 export interface Client {
   requests: number;
@@ -85,8 +85,11 @@ const PAUSE_MILLIS = 1000;
  * page low.
  */
 const IDLE_PAUSE_MILLIS = 3500;
-/** The number of samples to keep. */
-const SAMPLES_MAX = 6;
+/**
+ * The longest period that a rate is computed over. Samples are further apart after the page was hidden, and their
+ * average would not describe the present.
+ */
+export const PERIOD_MAX_MILLIS = 15_000;
 /** The label and CSS class for each health state. */
 const BADGES = {
   healthy: ["healthy", "good"],
@@ -134,18 +137,18 @@ function lines({ members, report }: Sample): HTMLElement[] {
 }
 
 class Health {
-  /** The recent samples, oldest first. */
-  readonly samples: Sample[] = [];
+  private latest: Sample | undefined;
+  /** The sample before the latest one, if they are close enough to compute rates from. */
+  private previous: Sample | undefined;
   /** The error from the last attempt to take a sample, if it failed. */
   private error: unknown;
   private readonly listeners = new Set<() => void>();
 
   /** Calls `draw` now and after each sample, until the signal aborts. Returns a label that shows the sample's age. */
-  listen(draw: (sample: Sample) => unknown, signal: AbortSignal): HTMLElement {
+  listen(draw: (latest: Sample, previous?: Sample) => unknown, signal: AbortSignal): HTMLElement {
     const age = new Age();
     const listener = () => {
-      const sample = this.samples.at(-1);
-      if (sample && draw(sample) !== false) age.read(sample.at);
+      if (this.latest && draw(this.latest, this.previous) !== false) age.read(this.latest.at);
       if (this.error) age.failed(this.error);
     };
     this.listeners.add(listener);
@@ -159,12 +162,12 @@ class Health {
     const never = new AbortController().signal;
     while (true) {
       update(list, await this.read());
-      const latest = this.error ? undefined : this.samples.at(-1);
+      const latest = this.error ? undefined : this.latest;
       const [text, style] = BADGES[latest?.report.health ?? "unknown"];
       state.textContent = text;
       state.className = `mode ${style}`;
       for (const listener of this.listeners) listener();
-      await pause(latest?.report.isSettled && this.samples.length > 1 ? IDLE_PAUSE_MILLIS : PAUSE_MILLIS, never);
+      await pause(latest?.report.isSettled && this.previous ? IDLE_PAUSE_MILLIS : PAUSE_MILLIS, never);
     }
   }
 
@@ -172,11 +175,12 @@ class Health {
     try {
       const sample = { ...(await post<Omit<Sample, "at">>("/api/members", {})), at: Date.now() };
       this.error = undefined;
-      if (this.samples.push(sample) > SAMPLES_MAX) this.samples.shift();
+      this.previous = this.latest && sample.at - this.latest.at <= PERIOD_MAX_MILLIS ? this.latest : undefined;
+      this.latest = sample;
       return lines(sample);
     } catch (error) {
       this.error = error;
-      return [unknown(error instanceof Error ? error.message : String(error))];
+      return [unknown(messageOf(error))];
     }
   }
 }

@@ -1,6 +1,6 @@
 // The pane for a single key, which shows its value in several formats, or its history.
 
-import { post } from "./api.js";
+import { post, retrying } from "./api.js";
 import { edit, remove } from "./change.js";
 import { Age, hasSelection, loading, pause, redraw } from "./clock.js";
 import { coloured } from "./colours.js";
@@ -58,7 +58,12 @@ export class KeyPane {
   async start(): Promise<void> {
     const { revision, signal } = this.subject;
     this.element.replaceChildren(this.heading(), loading());
-    await this.refresh().then(
+    // `refresh` shows its own errors.
+    await retrying(
+      () => this.refresh(),
+      () => {},
+      signal,
+    ).then(
       () => revision === 0 && this.age.read(),
       () => {},
     );

@@ -26,8 +26,7 @@ const LEFT = 60;
 /** The data points by member ID. Collection continues while another tab is open. */
 const points = new Map<string, Point[]>();
 
-health.listen(({ at, members }) => {
-  const [previous, latest] = health.samples.slice(-2);
+health.listen(({ at, members }, previous) => {
   for (const { id, metrics } of members) {
     const series = (points.get(id) ?? []).filter((point) => point.at > at - SPAN_MAX_MILLIS);
     const before = new Map(previous?.members.find((member) => member.id === id)?.metrics?.syncs);
@@ -35,7 +34,7 @@ health.listen(({ at, members }) => {
       limit,
       count - (before.get(limit) ?? count),
     ]);
-    const millis = latest && percentile(since);
+    const millis = percentile(since);
     if (millis !== undefined && series.at(-1)?.at !== at) series.push({ at, millis });
     points.set(id, series);
   }

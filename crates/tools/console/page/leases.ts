@@ -99,9 +99,10 @@ function revokeControl(about: About, id: string): HTMLElement {
       );
 }
 
+/** Returns nothing if there is no such lease. */
 async function lease(about: About, id: string, signal: AbortSignal): Promise<HTMLElement[]> {
   const found = await post<LeaseKeys>("/api/lease", { id }, signal);
-  if (!found) return [element("p", {}, "This lease has expired, was revoked, or never existed.")];
+  if (!found) return [];
   const times = element("p", {}, `Granted for ${duration(found.granted_seconds)}. Expires in `, timeLeft(found), ".");
   return [times, ...keysOf(found), revokeControl(about, found.id)];
 }
@@ -125,16 +126,14 @@ function lock(about: About, { name, count, queue }: Lock): HTMLElement {
   const next = holder
     ? `It is released when the ${isElection ? "leader" : "holder"} gives it up, or when its lease expires. If the lease is being renewed, its client is still running.`
     : "The first key has no lease, so it stays until somebody deletes it.";
-  // A lock that consists of one fixed key has no queue, so clients may be waiting for it unseen.
-  const mayBlock = count > 1 || queue[0]?.key === name;
   return element(
     "div",
     { class: "lock" },
     heading,
     table(headers, rows, `Queue of ${title}`),
     count > queue.length && quiet(`${number(count - queue.length)} more waiting.`),
-    mayBlock && quiet(next),
-    mayBlock && holder && revokeControl(about, holder.id),
+    quiet(next),
+    holder && revokeControl(about, holder.id),
   );
 }
 
@@ -142,14 +141,28 @@ async function locks(about: About, name: Key | undefined, signal: AbortSignal): 
   const body = { name: name === undefined ? null : toBase64(name) };
   const { locks: all, is_cut } = await post<{ locks: Lock[]; is_cut: boolean }>("/api/locks", body, signal);
   all.sort((a, b) => b.count - a.count);
-  const none = name === undefined ? "No locks or elections were found." : "No client holds or awaits this lock.";
   return [
-    ...(all.length > 0 ? all.map((item) => lock(about, item)) : [quiet(none)]),
-    ...(is_cut ? [quiet("There may be more. Enter the name of a lock to see it.")] : []),
+    ...all.map((item) => lock(about, item)),
+    ...(is_cut ? [quiet("There may be more locks. Enter the name of one to see it.")] : []),
   ];
 }
 
-/** Shows a single lease if `id` is set, a single lock if `name` is set, and an overview otherwise. */
+/** Looks a name up both as a lock and as a lease, because a lock may be named like a lease ID. */
+async function lockOrLease(about: About, name: Key, signal: AbortSignal): Promise<HTMLElement[]> {
+  const id = name.trim();
+  const asLease = async () => {
+    const parts = /^[0-9a-f]{1,16}$/i.test(id) ? await lease(about, id, signal) : [];
+    return parts.length > 0 ? [element("div", { class: "lock" }, element("h3", {}, `Lease ${id}`), ...parts)] : [];
+  };
+  // The user may have permission for only one of them.
+  const results = await Promise.allSettled([locks(about, name, signal), asLease()]);
+  const found = results.flatMap((result) => (result.status === "fulfilled" ? result.value : []));
+  const failure = results.find((result) => result.status === "rejected");
+  if (failure && found.length === 0) throw failure.reason;
+  return found;
+}
+
+/** Shows a single lease if `id` is set, the lock or lease called `name` if that is set, and an overview otherwise. */
 export function leasesView(about: About, id: string, name: Key | undefined, signal: AbortSignal): HTMLElement {
   const field = element("input", {
     type: "search",
@@ -158,22 +171,37 @@ export function leasesView(about: About, id: string, name: Key | undefined, sign
     "aria-label": "Lease or lock",
     placeholder: "Lease ID or lock name",
   });
-  const go = (hash: string) => {
-    location.hash = field.value ? hash : "#/leases";
-  };
-  const asLease = () => go(`#/leases/${encodeURIComponent(field.value.trim())}`);
-  const asLock = () => go(`#/leases?${new URLSearchParams({ lock: toBase64(parse(field.value)) })}`);
   const onsubmit = (event: Event) => {
     event.preventDefault();
-    (/^\s*[0-9a-f]{12,16}\s*$/i.test(field.value) ? asLease : asLock)();
+    location.hash = field.value
+      ? `#/leases?${new URLSearchParams({ name: toBase64(parse(field.value)) })}`
+      : "#/leases";
+  };
+  const part = (title: string, load: () => Promise<HTMLElement[]>, none: string) =>
+    section(title, () => load().then((parts) => (parts.length > 0 ? parts : [quiet(none)])), signal);
+  const parts = () => {
+    if (id !== "")
+      return [
+        part(`Lease ${id}`, () => lease(about, id, signal), "This lease has expired, was revoked, or never existed."),
+      ];
+    if (name !== undefined)
+      return [
+        part(
+          "Lock or lease",
+          () => lockOrLease(about, name, signal),
+          "No lock has this name, and no lease has this ID.",
+        ),
+      ];
+    return [
+      part("Locks and elections", () => locks(about, undefined, signal), "No locks or elections were found."),
+      section("Leases", () => leases(signal), signal),
+    ];
   };
   return element(
     "div",
     { class: "sections" },
     element("h1", { class: "unseen" }, "Leases and locks"),
-    element("form", { class: "bar", onsubmit }, field, button("Show lease", asLease), button("Show lock", asLock)),
-    id !== "" && section(`Lease ${id}`, () => lease(about, id, signal), signal),
-    id === "" && section("Locks and elections", () => locks(about, name, signal), signal),
-    id === "" && name === undefined && section("Leases", () => leases(signal), signal),
+    element("form", { class: "bar", onsubmit }, field, element("button", {}, "Show")),
+    ...parts(),
   );
 }

@@ -1,12 +1,14 @@
 // The Live tab: events as they arrive, and the rate of change under a prefix.
 
+import { COMPACTED, retrying } from "./api.js";
 import { button, element, keyLink, problem } from "./element.js";
 import { type Event, Rates, type WatchBatch, watch } from "./rates.js";
 import { clockTime, counted, fromBase64, type Key, parse, query, show, size } from "./text.js";
 
 /** The maximum number of events in the list. */
 const EVENTS_MAX = 200;
-const WAITING = "Waiting for changes…";
+/** The period that the rates are computed over. */
+const PERIOD_MILLIS = 10_000;
 
 export class Live {
   readonly element: HTMLElement;
@@ -16,10 +18,11 @@ export class Live {
   private readonly pause: HTMLButtonElement;
   private paused = new AbortController();
   private isRunning = false;
+  /** The events that are not in the list yet, oldest first. */
   private pending: { event: Event; at: number }[] = [];
-  /** The redraw timer, or 0 until the cluster has created the watch. */
-  private timer = 0;
+  /** The revision at which the watch continues, or 0 before it was first created. */
   private next = 0;
+  private total = 0;
 
   constructor(
     private readonly prefix: Key,
@@ -75,45 +78,50 @@ export class Live {
     this.isRunning = true;
     this.pause.textContent = "Pause";
     this.state.textContent = "Connecting…";
-    const error = await watch(this.prefix, this.next, (batch) => this.receive(batch), signal).catch((end) => end);
-    this.isRunning = false;
-    clearInterval(this.timer);
-    this.timer = 0;
+    // Redraw only once per second, so that thousands of events do not make the page unresponsive.
+    const timer = setInterval(() => this.draw(), 1000);
+    const stop = (error: unknown) => {
+      this.rates.stop("Unknown, because the watch is not running.");
+      this.state.replaceChildren(signal.aborted ? "Paused. Missed events appear on resume." : problem(error));
+    };
+    const follow = () => watch(this.prefix, this.next, (batch) => this.receive(batch), signal);
+    await retrying(follow, stop, signal).catch(stop);
+    clearInterval(timer);
     this.drawEvents();
-    this.rates.clear("Unknown, because the watch is not running.");
+    this.isRunning = false;
     this.pause.textContent = "Continue";
-    this.state.replaceChildren(signal.aborted ? "Paused. Missed events appear on resume." : problem(error));
   }
 
-  private receive({ events, revision, end }: WatchBatch): void {
-    if (revision > 0) this.next = revision + 1;
-    if (this.timer === 0 && end === null) {
-      // Redraw only once per second, so that thousands of events do not make the page unresponsive.
-      this.timer = window.setInterval(() => this.draw(), 1000);
-      this.draw();
-    }
-    for (const event of events) {
-      this.rates.count(event);
-      this.pending.unshift({ event, at: Date.now() });
-      if (this.pending.length > EVENTS_MAX) this.pending.length = EVENTS_MAX;
-    }
+  private receive(batch: WatchBatch): void {
+    if (batch.revision > 0) this.next = batch.revision + 1;
+    this.total += batch.events.length;
+    this.state.textContent = this.total > 0 ? `${counted(this.total, "change")} so far` : "Waiting for changes…";
+    this.rates.count(batch);
+    const at = Date.now();
+    const newest = batch.events.slice(-EVENTS_MAX).map((event) => ({ event, at }));
+    this.pending = [...this.pending, ...newest].slice(-EVENTS_MAX);
+    if (batch.end?.status !== COMPACTED) return;
+    // Leave a note where the events are missing.
+    this.drawEvents();
+    this.list.prepend(element("li", { class: "problem" }, batch.end.error));
   }
 
   private draw(): void {
     this.drawEvents();
-    const { total, seconds } = this.rates.draw();
-    this.state.textContent = total > 0 ? `${counted(total, "change")} in ${seconds} s` : WAITING;
+    this.rates.draw(PERIOD_MILLIS);
   }
 
   private drawEvents(): void {
     const history = query("", this.separator);
     history.set("tab", "history");
-    const rows = this.pending.map(({ event, at }) => {
+    const rows = this.pending.toReversed().map(({ event, at }) => {
       const what = event.is_deletion ? "deleted" : event.is_creation ? "created" : "changed";
       return element(
         "li",
         { class: what },
-        element("time", {}, clockTime(at)),
+        event.is_replayed
+          ? element("span", { class: "when quiet", title: "The watch was not running at the time." }, "time unknown")
+          : element("time", { class: "when" }, clockTime(at)),
         element("span", { class: "what" }, what),
         keyLink(fromBase64(event.key), history),
         element("span", { class: "quiet" }, event.is_deletion ? "" : size(event.bytes)),

@@ -1,33 +1,33 @@
 // The Load tab: the busiest clients, RPCs and keys, and lagging watchers.
 //
-// The members' counters are cumulative, so rates come from the difference between two samples. Only etched has
-// per-client counters.
+// The members' counters are cumulative, so rates come from the difference between the last two samples. The keys are
+// counted over the same period, so that the tables agree. Only etched has per-client counters.
 
-import { pause, update } from "./clock.js";
-import { element, quiet, share, table } from "./element.js";
-import { health, type Member, type Metrics, type Sample } from "./health.js";
-import { Rates, type WatchBatch, watch } from "./rates.js";
+import { retrying } from "./api.js";
+import { update } from "./clock.js";
+import { element, messageOf, quiet, share, table } from "./element.js";
+import { type Client, health, type Member, type Metrics, type Sample } from "./health.js";
+import { periodNote, Rates, watch } from "./rates.js";
 import { counted, type Key, number, size } from "./text.js";
 
 const ROWS_MAX = 20;
-const RETRY_MILLIS = 3000;
 
-/** Returns each counter's rate per second, summed over all members, or undefined until there are two samples. */
-function rates(counters: (metrics: Metrics) => [string, number][]): Map<string, number> | undefined {
-  if (health.samples.length < 2) return undefined;
+/** Returns each counter's rate per second between two samples, summed over all members. */
+function rates(
+  latest: Sample,
+  previous: Sample,
+  counters: (metrics: Metrics) => [string, number][],
+): Map<string, number> {
   const sums = new Map<string, number>();
-  const now = health.samples.at(-1);
-  for (const { id, metrics } of now?.members ?? []) {
-    const metricsOf = (sample: Sample) => sample.members.find((member) => member.id === id)?.metrics;
-    const first = health.samples.find(metricsOf);
-    const old = first && metricsOf(first);
-    if (!now || !metrics || !old || first === now) continue;
+  for (const { id, metrics } of latest.members) {
+    const old = previous.members.find((member) => member.id === id)?.metrics;
+    if (!metrics || !old) continue;
     const before = new Map(counters(old));
     for (const [name, count] of counters(metrics)) {
       const earlier = before.get(name) ?? 0;
       // Counters are reset when a member restarts.
       const added = count >= earlier ? count - earlier : count;
-      sums.set(name, (sums.get(name) ?? 0) + (added * 1000) / (now.at - first.at));
+      sums.set(name, (sums.get(name) ?? 0) + (added * 1000) / (latest.at - previous.at));
     }
   }
   return sums;
@@ -50,13 +50,16 @@ function missingDataNotes(members: Member[], what: string): HTMLElement[] {
   ];
 }
 
-function clients({ members }: Sample): HTMLElement[] {
+function clients(latest: Sample, previous?: Sample): HTMLElement[] {
+  const { members } = latest;
   const notes = missingDataNotes(members, "which client sends the requests. The calls and keys below may identify it");
   if (!members.some(({ metrics }) => metrics?.is_etched)) return notes;
-  const [requests, received, sent] = (["requests", "received_bytes", "sent_bytes"] as const).map((name) =>
-    rates((metrics) => Object.entries(metrics.clients).map(([address, client]) => [address, client[name]])),
-  );
-  if (!requests || !received || !sent) return [quiet("Measuring…")];
+  if (!previous) return [quiet("Measuring…")];
+  const ratesOf = (name: keyof Client) =>
+    rates(latest, previous, ({ clients }) =>
+      Object.entries(clients).map(([address, client]) => [address, client[name]]),
+    );
+  const [requests, received, sent] = [ratesOf("requests"), ratesOf("received_bytes"), ratesOf("sent_bytes")];
   // A client that only watches sends no requests.
   const addresses = new Set([requests, sent, received].flatMap((all) => topRates(all).map(([address]) => address)));
   const top = Math.max(1, ...requests.values());
@@ -67,15 +70,21 @@ function clients({ members }: Sample): HTMLElement[] {
     `${size(sent.get(address) ?? 0)}/s`,
   ]);
   const note = quiet("Clients are identified by address. This console is one of them.");
-  return [table(["Client", "Requests per second", "Sent", "Received"], rows, "Clients"), note, ...notes];
+  return [
+    table(["Client", "Requests per second", "Sent", "Received"], rows, "Clients"),
+    periodNote(latest.at - previous.at),
+    note,
+    ...notes,
+  ];
 }
 
-function calls(): HTMLElement[] {
-  const all = rates((metrics) => Object.entries(metrics.calls));
-  if (!all) return [quiet("Measuring…")];
+function calls(latest: Sample, previous?: Sample): HTMLElement[] {
+  if (!previous) return [quiet("Measuring…")];
+  const all = rates(latest, previous, (metrics) => Object.entries(metrics.calls));
   const top = Math.max(1, ...all.values());
   const rows = topRates(all).map(([name, rate]) => [name, share(rate, top, rate.toFixed(1))]);
-  return [rows.length > 0 ? table(["Call", "Per second"], rows, "Calls") : quiet("The metrics show no calls.")];
+  if (rows.length === 0) return [quiet("The metrics show no calls.")];
+  return [table(["Call", "Per second"], rows, "Calls"), periodNote(latest.at - previous.at)];
 }
 
 function watchers({ members }: Sample): HTMLElement[] {
@@ -102,44 +111,39 @@ function watchers({ members }: Sample): HTMLElement[] {
   ];
 }
 
-/** Watches all keys until the signal aborts. */
-async function countKeys(keys: Rates, signal: AbortSignal): Promise<void> {
-  keys.clear("Connecting…");
-  while (!signal.aborted) {
-    let timer = 0;
-    const receive = ({ events, end }: WatchBatch) => {
-      if (timer === 0 && end === null) {
-        timer = window.setInterval(() => keys.draw(), 1000);
-        keys.draw();
-      }
-      for (const event of events) keys.count(event);
-    };
-    const error = await watch("", 0, receive, signal).catch((end) => end);
-    clearInterval(timer);
-    keys.clear(`Cannot watch all keys. ${error.message} Use the Live tab to watch one prefix.`);
-    await pause(RETRY_MILLIS, signal);
-  }
+/** Watches all keys until the signal aborts, and shows their rates after each sample. */
+function mostWrittenKeys(separator: Key, signal: AbortSignal): HTMLElement {
+  const keys = new Rates(separator);
+  health.listen((latest, previous = latest) => keys.draw(latest.at - previous.at), signal);
+  const stop = (error: unknown, advice = "") => keys.stop(`Cannot watch all keys. ${messageOf(error)} ${advice}`);
+  retrying(() => watch("", 0, (batch) => keys.count(batch), signal), stop, signal).catch((error) =>
+    stop(error, "Use the Live tab to watch one prefix."),
+  );
+  return keys.keyTable;
 }
 
 export function loadView(separator: Key, signal: AbortSignal): HTMLElement {
   const part = (title: string, ...children: HTMLElement[]) =>
     element("section", {}, element("h2", {}, title), ...children);
-  const sampled = (title: string, draw: (sample: Sample) => HTMLElement[]) => {
+  const sampled = (title: string, draw: (latest: Sample, previous?: Sample) => HTMLElement[]) => {
     const body = element("div", {}, quiet("Measuring…"));
     return part(
       title,
-      health.listen((sample) => update(body, draw(sample)), signal),
+      health.listen((latest, previous) => update(body, draw(latest, previous)), signal),
       body,
     );
   };
-  const keys = new Rates(separator);
-  void countKeys(keys, signal);
   return element(
     "div",
     { class: "sections" },
     element("h1", { class: "unseen" }, "Load"),
     sampled("Clients", clients),
-    element("div", { class: "columns" }, part("Most written keys", keys.keyTable), sampled("Calls", calls)),
+    element(
+      "div",
+      { class: "columns" },
+      part("Most written keys", mostWrittenKeys(separator, signal)),
+      sampled("Calls", calls),
+    ),
     sampled("Lagging watchers", watchers),
   );
 }

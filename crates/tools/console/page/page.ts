@@ -2,14 +2,14 @@
 //
 //   #/keys/KEY?prefix=...&separator=...&revision=...&tab=...      keys in base64
 //   #/search?text=...&prefix=...&names=only&revision=...
-//   #/leases/ID    #/leases?lock=...    #/load?separator=...
+//   #/leases/ID    #/leases?name=...    #/load?separator=...
 //   #/live?prefix=...&separator=...
 //   #/cluster?separator=...
 
 import { type About, ApiError, hasSecret, open } from "./api.js";
 import { edit } from "./change.js";
 import { clusterView } from "./cluster.js";
-import { button, element, notify, problem } from "./element.js";
+import { button, element, messageOf, notify, problem } from "./element.js";
 import { health } from "./health.js";
 import { KeyPane } from "./key.js";
 import { leasesView } from "./leases.js";
@@ -18,10 +18,10 @@ import { loadView } from "./load.js";
 import { folderOf } from "./rates.js";
 import { treeError } from "./rights.js";
 import { Search, searchAddress, searchView } from "./search.js";
-import { fromBase64, type Key, number, parse, show, toBase64, utf8 } from "./text.js";
+import { fromBase64, type Key, number, parse, query as queryOf, show, toBase64, utf8 } from "./text.js";
 import { revisionOf } from "./time.js";
 import { Tree } from "./tree.js";
-import { undelete } from "./undelete.js";
+import { deletionOffer, undelete } from "./undelete.js";
 
 interface Route {
   view: string;
@@ -53,6 +53,14 @@ function address(key: Key | undefined, query: URLSearchParams): string {
   params.delete("tab");
   const path = key === undefined ? "" : `/${encodeURIComponent(toBase64(key))}`;
   return `#/keys${path}${params.size > 0 ? `?${params}` : ""}`;
+}
+
+/** Returns the URL of a key or of the tree at another revision, where 0 is the current one. */
+function addressAt(key: Key | undefined, query: URLSearchParams, revision: number): string {
+  const other = new URLSearchParams(query);
+  if (revision > 0) other.set("revision", String(revision));
+  else other.delete("revision");
+  return address(key, other);
 }
 
 class Keys {
@@ -87,13 +95,19 @@ class Keys {
       this.treeRequests.abort();
       this.treeRequests = new AbortController();
       const { signal } = this.treeRequests;
-      const tree = new Tree({ prefix, separator: parse(separator), revision, signal }, (chosen) =>
-        this.go(address(chosen, query)),
-      );
+      const offer = element("div", { class: "past bar", role: "status" });
+      const treeSource = { prefix, separator: parse(separator), revision, signal };
+      const emptied = async (isEmpty: boolean) => {
+        const parts = isEmpty
+          ? await deletionOffer(this.about, treeSource, (at) => addressAt(undefined, query, at))
+          : [];
+        offer.replaceChildren(...(tree.isEmpty ? parts : []));
+      };
+      const tree: Tree = new Tree(treeSource, (chosen) => this.go(address(chosen, query)), emptied);
       this.tree = tree;
       const hadFocus = document.activeElement?.closest(".tools");
       const side = element("div", { class: "side" }, tree.age.element, tree.element);
-      this.element.replaceChildren(this.tools(prefix, separator, revision), side, this.detail);
+      this.element.replaceChildren(this.tools(prefix, separator, revision, offer), side, this.detail);
       if (hadFocus) this.element.querySelector("input")?.focus();
       const searchNames = () => {
         if (!tree.isEmpty || prefix === "" || prefix.includes(parse(separator))) return;
@@ -116,25 +130,20 @@ class Keys {
     await loading;
     if (this.shown !== route || key !== undefined || prefix === "") return;
     // Open the prefix as a key if it names one. Also do so if nothing matches it, because it may be a deleted key that
-    // has a history.
-    if (this.tree?.beginsWithKey || this.tree?.isEmpty) await this.open(prefix, route, "value");
+    // has a history, unless it is the name of a folder.
+    const isFolder = separator !== "" && prefix.endsWith(parse(separator));
+    if (this.tree?.beginsWithKey || (this.tree?.isEmpty && !isFolder)) await this.open(prefix, route, "value");
   }
 
   private async open(key: Key, { query }: Route, tab: "value" | "history"): Promise<void> {
-    const at = (revision: number) => {
-      const other = new URLSearchParams(query);
-      if (revision > 0) other.set("revision", String(revision));
-      else other.delete("revision");
-      return address(key, other);
-    };
+    const at = (revision: number) => addressAt(key, query, revision);
     this.keyRequests = new AbortController();
     const { about, keyRequests } = this;
     const revision = Number(query.get("revision") ?? 0);
     const folderAddress = (revision: number) => {
       const other = new URLSearchParams(query);
       other.set("prefix", toBase64(folderOf(key, parse(query.get("separator") ?? "/")) || key));
-      other.set("revision", String(revision));
-      return address(undefined, other);
+      return addressAt(undefined, other, revision);
     };
     const subject = {
       about,
@@ -166,7 +175,7 @@ class Keys {
     this.go(hash);
   }
 
-  private tools(prefix: Key, separator: string, revision: number): HTMLElement {
+  private tools(prefix: Key, separator: string, revision: number, offer: HTMLElement): HTMLElement {
     const field = element("input", {
       type: "search",
       class: "prefix",
@@ -190,32 +199,33 @@ class Keys {
       placeholder: "now",
     });
     const failure = element("div", { class: "past" });
-    const submit = async (event?: Event) => {
+    /** Makes an action use the prefix and revision that are in the fields, whether or not they were submitted. */
+    const withFields = (act: (prefix: Key, revision: number) => void) => async (event?: Event) => {
       event?.preventDefault();
       try {
-        this.moment = await revisionOf(at.value);
+        if (at.value !== String(this.moment.revision)) this.moment = await revisionOf(at.value);
       } catch (error) {
         return failure.replaceChildren(problem(error));
       }
-      const query = new URLSearchParams();
-      if (field.value) query.set("prefix", toBase64(parse(field.value)));
-      if (sepField.value !== "/") query.set("separator", sepField.value);
-      if (this.moment.revision > 0) query.set("revision", String(this.moment.revision));
-      this.reload(address(undefined, query));
+      act(parse(field.value), this.moment.revision);
     };
-    const back = () => {
-      at.value = "";
-      void submit();
+    const showTree = (prefix: Key, revision: number) =>
+      this.reload(addressAt(undefined, queryOf(prefix, parse(sepField.value)), revision));
+    const search = (_: Key, revision: number) =>
+      this.go(searchAddress({ text: utf8(field.value), prefix: "", inValues: true, revision }));
+    const restore = (prefix: Key, revision: number) => {
+      if (revision === 0) return failure.replaceChildren(problem("Enter a revision or time before the deletion."));
+      showTree(prefix, revision);
+      void undelete(prefix, revision, () => showTree(prefix, 0));
     };
-    const search = () => this.go(searchAddress({ text: utf8(field.value), prefix: "", inValues: true, revision }));
     return element(
       "form",
-      { class: "tools", role: "search", onsubmit: submit },
+      { class: "tools", role: "search", onsubmit: withFields(showTree) },
       field,
       element("label", {}, "Separator ", sepField),
       element("label", {}, "Revision or time ", at),
       element("button", { class: "main" }, "Show"),
-      button("Find anywhere", search),
+      button("Find anywhere", withFields(search)),
       this.about.may_write &&
         revision === 0 &&
         button(
@@ -228,13 +238,14 @@ class Keys {
           { class: "past" },
           `These are the keys as of revision ${number(revision)}. `,
           this.moment.revision === revision && `${this.moment.note} `,
-          button("Back to now", back),
+          button("Back to now", () => showTree(parse(field.value), 0)),
           " ",
           this.about.may_write
-            ? button("Restore deleted keys…", () => void undelete(prefix, revision, back))
+            ? button("Restore deleted keys…", withFields(restore))
             : "To restore deleted keys, start the console with --write.",
         ),
       failure,
+      offer,
     );
   }
 }
@@ -245,8 +256,12 @@ function help(prefix: Key, keyHref: string): HTMLElement {
     "div",
     { class: "help" },
     element("h1", {}, "Choose a key"),
-    element("p", {}, "Its value appears here. History shows its earlier values and who changed them."),
-    element("p", {}, "To find a deleted key, enter its full name above, or an earlier revision."),
+    element(
+      "p",
+      {},
+      "Its value appears here. History shows its earlier values. For a Kubernetes object, it also names the program that wrote each one.",
+    ),
+    element("p", {}, "To find a deleted key or prefix, enter its full name above."),
     prefix !== "" &&
       element("p", {}, element("a", { href: keyHref }, "History of the key ", element("bdi", {}, show(prefix)))),
   );
@@ -258,7 +273,7 @@ async function main(): Promise<void> {
   // Show a notification for errors that nothing else handles, such as a failed button action.
   addEventListener("unhandledrejection", (event) => {
     if (event.reason?.name === "AbortError") return event.preventDefault();
-    notify(event.reason instanceof Error ? event.reason.message : String(event.reason));
+    notify(messageOf(event.reason));
     if (event.reason instanceof ApiError) event.preventDefault();
   });
   const view = document.getElementById("view") as HTMLElement;
@@ -304,11 +319,11 @@ async function main(): Promise<void> {
     }
     const separator = parse(params.get("separator") ?? "/");
     const { signal } = running;
-    const lock = current.query.get("lock");
+    const name = current.query.get("name");
     const views = new Map([
       ["live", () => new Live(fromBase64(current.query.get("prefix") ?? ""), separator, signal).element],
       ["search", () => searchView(current.query, go, signal)],
-      ["leases", () => leasesView(about, current.key ?? "", lock === null ? undefined : fromBase64(lock), signal)],
+      ["leases", () => leasesView(about, current.key ?? "", name === null ? undefined : fromBase64(name), signal)],
       ["load", () => loadView(separator, signal)],
     ]);
     keys?.leave();

@@ -1,6 +1,6 @@
 // Formats role permissions, and shows the readable prefixes to a user who may not list all keys.
 
-import { ApiError, DENIED, post } from "./api.js";
+import { DENIED, hasStatus, post } from "./api.js";
 import { element, problem } from "./element.js";
 import { fromBase64, type Key, show, toBase64 } from "./text.js";
 
@@ -48,8 +48,7 @@ function link(permission: Permission): HTMLElement {
  * Replaces the tree when the keys cannot be listed. If permission was denied, links to the keys that the user may read.
  */
 export async function treeError(error: unknown): Promise<HTMLElement> {
-  const isDenied = error instanceof ApiError && error.status === DENIED;
-  if (!isDenied) return element("div", { class: "tree refused" }, problem(error));
+  if (!hasStatus(error, DENIED)) return element("div", { class: "tree refused" }, problem(error));
   // The list may be incomplete, because the cluster does not reveal every role to every user.
   const users = await post<Users>("/api/users", {}).catch(() => undefined);
   const permissions = (users?.roles ?? []).flatMap((role) => role.permissions);

@@ -1,6 +1,6 @@
 // Searches the names and values of keys. Each request scans one page of keys, so the search can be stopped.
 
-import { post } from "./api.js";
+import { post, retrying } from "./api.js";
 import { secondsSince, ticking } from "./clock.js";
 import { button, element, keyLink, problem } from "./element.js";
 import { counted, duration, fromBase64, type Key, number, parse, show, toBase64, utf8 } from "./text.js";
@@ -68,15 +68,18 @@ export class Search {
     const signal = AbortSignal.any([this.signal, this.running.signal]);
     [this.control.textContent, this.state.textContent] = ["Stop", "Searching…"];
     this.failure.replaceChildren();
+    const report = (error: unknown) => this.failure.replaceChildren(problem(error));
     let isDone = false;
     try {
       while (!isDone && this.list.childElementCount < limit) {
         const body = { text: toBase64(text), prefix: toBase64(prefix), in_values: inValues, revision, from: this.from };
-        this.add(await post<Found>("/api/search", body, signal));
+        this.add(await retrying(() => post<Found>("/api/search", body, signal), report, signal));
+        this.failure.replaceChildren();
         isDone = this.from === null;
       }
     } catch (error) {
-      if (!signal.aborted) this.failure.replaceChildren(problem(error));
+      if (signal.aborted) this.failure.replaceChildren();
+      else report(error);
     }
     this.running = undefined;
     this.control.textContent = "Continue";

@@ -2,9 +2,9 @@
 //
 // The visible rows are polled, because a watch would send every value in the cluster to the console.
 
-import { post } from "./api.js";
+import { post, retrying } from "./api.js";
 import { Age, pause } from "./clock.js";
-import { element } from "./element.js";
+import { element, messageOf } from "./element.js";
 import { fromBase64, type Key, number, show, toBase64 } from "./text.js";
 
 const ROW_PIXELS = 28;
@@ -74,6 +74,7 @@ export class Tree {
   private current = -1;
   private isCounting = false;
   private canCount = true;
+  private wasEmpty = false;
   private selected: Key | undefined;
   private typed = "";
   private typedAt = 0;
@@ -81,6 +82,8 @@ export class Tree {
   constructor(
     private readonly source: Source,
     private readonly select: (key: Key) => void,
+    /** Called when the tree turns out to have no keys, and when it has some again. */
+    private readonly emptied: (isEmpty: boolean) => void,
   ) {
     this.container = element("div", { class: "rows", role: "presentation" });
     this.element = element(
@@ -220,11 +223,14 @@ export class Tree {
 
   /** Loads the next page of a level, and replaces its placeholder row. */
   private load(row: Row): Promise<void> {
-    row.loading ??= this.read(row.level)
-      .catch((error) => {
-        const text = error instanceof Error ? error.message : String(error);
-        return [Object.assign(row, { kind: "failed", label: `${text} (click to try again)`, error })];
-      })
+    const report = (error: unknown) => {
+      Object.assign(row, { label: messageOf(error), error });
+      this.draw();
+    };
+    row.loading ??= retrying(() => this.read(row.level), report, this.source.signal)
+      .catch((error) => [
+        Object.assign(row, { kind: "failed", label: `${messageOf(error)} (click to try again)`, error }),
+      ])
       .then((rows) => {
         const index = this.rows.indexOf(row);
         // The folder may have been collapsed in the meantime.
@@ -294,6 +300,9 @@ export class Tree {
       this.element.setAttribute("aria-activedescendant", `row-${this.current}`);
     else this.element.removeAttribute("aria-activedescendant");
     void this.count(first, last);
+    if (this.isEmpty === this.wasEmpty) return;
+    this.wasEmpty = this.isEmpty;
+    this.emptied(this.isEmpty);
   }
 
   /** Reuses the elements of unchanged rows. This is faster, and stops screen readers from announcing them again. */
@@ -306,6 +315,7 @@ export class Tree {
       const state = [
         index,
         kind,
+        row.label,
         isOpen,
         count,
         level.next === null && level.size,
@@ -341,7 +351,7 @@ export class Tree {
         "aria-expanded": isFolder ? String(row.isOpen) : undefined,
         "aria-selected": String(isSelected),
       },
-      element("span", { class: "label" }, row.label),
+      element("span", row.error ? { class: "label problem", role: "alert" } : { class: "label" }, row.label),
       isFolder && element("span", { class: "count" }, row.count === undefined ? "" : number(row.count)),
     );
     line.style.top = `${index * ROW_PIXELS}px`;
@@ -355,7 +365,11 @@ export class Tree {
     if (this.isCounting || !this.canCount || uncounted.length === 0) return;
     this.isCounting = true;
     try {
-      await this.readCounts(uncounted.slice(0, COUNT_BATCH_SIZE));
+      await retrying(
+        () => this.readCounts(uncounted.slice(0, COUNT_BATCH_SIZE)),
+        () => {},
+        this.source.signal,
+      );
     } catch {
       // The tree is usable without counts, and the error is shown when a folder fails to load.
       this.canCount = false;

@@ -16,7 +16,8 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use etched_backup::{Encryption, Error, KeyRange, Millis, Repository, Timeline, View, block_on};
+use etched_backup::{Encryption, Error, Millis, Repository, Timeline, View, block_on};
+use etched_keys::KeyRange;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::KeyValue;
 use prost::Message;

@@ -1,23 +1,20 @@
 //! Key modifications, available only with `--write`.
 //!
-//! Each change is a transaction that succeeds only if the key is unchanged since the page displayed it. If a value is
-//! too large for a transaction, the comparison and the put are sent as separate requests.
+//! Each change is a transaction that succeeds only if the key is unchanged since the page displayed it.
 
 use bytes::Bytes;
-use etched_backup::locks::may_be_lock;
-use etched_proto::etcdserverpb as pb;
+use etched_keys::Cluster as _;
+use etched_keys::rules::{Rules, Skip};
+use etched_keys::value::difference::{Difference, difference_of_values};
+use etched_keys::value::syntax;
+use etched_keys::value::view::Extent;
+use etched_keys::write::{Outcome, Write, write};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::require_leader;
-use crate::difference::{Difference, difference_of_values};
 use crate::error::StoreError;
 use crate::keys::Key;
 use crate::store::Store;
-use crate::syntax;
-use crate::view::Extent;
-
-use pb::compare::{CompareResult, CompareTarget, TargetUnion};
-use pb::request_op::Request;
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct Change {
@@ -53,33 +50,56 @@ pub(crate) struct ChangeResponse {
     revision: i64,
 }
 
-/// Returns the value that a change writes, or `None` for a deletion.
-async fn value(store: &Store, change: &Change) -> Result<Option<Bytes>, StoreError> {
+/// Returns the write that makes a change. An existing key keeps its lease.
+async fn write_of(store: &Store, change: &Change) -> Result<Write, StoreError> {
     if change.key.0.is_empty() {
         return Err(StoreError::BadRequest("a key cannot be empty"));
     }
-    Ok(match &change.to {
-        Target::Text(text) => Some(Bytes::copy_from_slice(text.as_bytes())),
-        Target::Revision(..=0) => {
-            return Err(StoreError::BadRequest("the revision must be a positive number"));
-        }
+    let (value, lease) = match &change.to {
+        Target::Text(text) => (Some(Bytes::copy_from_slice(text.as_bytes())), None),
         Target::Revision(revision) => {
-            let kv = store.get(&change.key.0, *revision).await?;
-            let kv = kv.ok_or(StoreError::BadRequest("the key did not exist at that revision"))?;
-            if may_be_lock(&kv) {
-                return Err(StoreError::BadRequest(match change.seen {
-                    0 => {
-                        "this key looks like a lock, and no client would release it if it were restored: if it is not a lock, create it as a new key"
-                    }
-                    _ => {
-                        "this key looks like a lock, and restoring it would take the lock from its holder: if it is not a lock, edit its value"
-                    }
-                }));
-            }
-            Some(kv.value)
+            let (value, lease) = earlier_version(store, change, *revision).await?;
+            (Some(value), lease)
         }
-        Target::Deleted => None,
-    })
+        Target::Deleted => (None, None),
+    };
+    Ok(Write { key: change.key.0.clone(), value, lease, expected: change.seen })
+}
+
+/// Returns the key's value at a revision, if it may be restored. For a deleted key, also returns its lease.
+async fn earlier_version(
+    store: &Store,
+    change: &Change,
+    revision: i64,
+) -> Result<(Bytes, Option<i64>), StoreError> {
+    if revision <= 0 {
+        return Err(StoreError::BadRequest("the revision must be a positive number"));
+    }
+    let kv = store.get(&change.key.0, revision).await?;
+    let kv = kv.ok_or(StoreError::BadRequest("the key did not exist at that revision"))?;
+    let value = kv.value.clone();
+    let lease = (change.seen == 0).then_some(kv.lease);
+    let has_lease_ended = match lease {
+        None | Some(0) => false,
+        Some(id) => !store.has_lease(id).await?,
+    };
+    let old = store.get(&change.key.0, 0).await?;
+    let rules = Rules { overwrites: true, ..Rules::default() };
+    let refusal = match rules.skip(&etched_keys::Difference { old, new: Some(kv) }, has_lease_ended)
+    {
+        Some(Skip::Lock) if change.seen == 0 => {
+            "this key looks like a lock, and no client would release it if it were restored: if it is not a lock, create it as a new key"
+        }
+        Some(Skip::Lock) => {
+            "this key looks like a lock, and restoring it would take the lock from its holder: if it is not a lock, edit its value"
+        }
+        Some(Skip::EndedLease) => {
+            "this key's lease has ended, so its client is gone: to keep the value without a lease, create it as a new key"
+        }
+        // `Skip::Leased` does not apply, because an existing key is never detached from its lease.
+        _ => return Ok((value, lease)),
+    };
+    Err(StoreError::BadRequest(refusal))
 }
 
 /// Previews a change, by comparing the new value with the value that the page last displayed.
@@ -87,7 +107,9 @@ async fn value(store: &Store, change: &Change) -> Result<Option<Bytes>, StoreErr
 /// # Errors
 /// [`StoreError::Conflict`] or [`StoreError::Exists`] if the key has a different value.
 pub(crate) async fn preview(store: &Store, change: &Change) -> Result<Preview, StoreError> {
-    let new = value(store, change).await?;
+    // The page offers to write as soon as it has a preview.
+    require_leader(store).await?;
+    let new = write_of(store, change).await?.value;
     let old = store.get(&change.key.0, 0).await?;
     if old.as_ref().map_or(0, |kv| kv.mod_revision) != change.seen {
         return Err(if change.seen == 0 { StoreError::Exists } else { StoreError::Conflict });
@@ -112,73 +134,10 @@ pub(crate) async fn preview(store: &Store, change: &Change) -> Result<Preview, S
 /// [`StoreError::Conflict`] if another client changed the key first.
 pub(crate) async fn change(store: &Store, change: &Change) -> Result<ChangeResponse, StoreError> {
     require_leader(store).await?;
-    let key = &change.key.0;
-    let value = value(store, change).await?;
-    let request = match value {
-        Some(value) => Request::RequestPut(pb::PutRequest {
-            key: key.clone(),
-            value,
-            // An existing key keeps its lease. A new key has no lease.
-            ignore_lease: change.seen != 0,
-            ..Default::default()
-        }),
-        None => Request::RequestDeleteRange(pb::DeleteRangeRequest {
-            key: key.clone(),
-            ..Default::default()
-        }),
-    };
-    let transaction = pb::TxnRequest {
-        compare: vec![compare_mod_revision(key, change.seen)],
-        success: vec![pb::RequestOp { request: Some(request.clone()) }],
-        failure: Vec::new(),
-    };
-    let response = store
-        .write(|channel| {
-            let transaction = transaction.clone();
-            async move { channel.kv().txn(transaction).await }
-        })
-        .await;
-    let header = match (response, request) {
-        (Err(StoreError::TooLarge), Request::RequestPut(put)) => {
-            put_without_txn(store, put, change.seen).await?
-        }
-        (Ok(response), _) if !response.succeeded => return Err(StoreError::Conflict),
-        (response, _) => response?.header,
-    };
-    Ok(ChangeResponse { revision: header.map_or(0, |header| header.revision) })
-}
-
-/// Builds a comparison that holds while the key's mod revision is `expected_revision`. With 0, it holds while the key does not
-/// exist.
-pub(crate) fn compare_mod_revision(key: &Bytes, expected_revision: i64) -> pb::Compare {
-    pb::Compare {
-        result: CompareResult::Equal.into(),
-        target: CompareTarget::Mod.into(),
-        key: key.clone(),
-        target_union: Some(TargetUnion::ModRevision(expected_revision)),
-        ..Default::default()
+    match write(store, &[write_of(store, change).await?]).await? {
+        Outcome::Written { revision } => Ok(ChangeResponse { revision }),
+        Outcome::Conflict => Err(StoreError::Conflict),
+        Outcome::TooLarge => Err(StoreError::ValueTooLarge),
+        Outcome::NoLease => Err(StoreError::NoLease),
     }
-}
-
-/// Puts a value that is too large to fit in one request together with a comparison.
-///
-/// # Errors
-/// [`StoreError::Conflict`] if the key's mod revision is not `expected_revision`.
-pub(crate) async fn put_without_txn(
-    store: &Store,
-    mut put: pb::PutRequest,
-    expected_revision: i64,
-) -> Result<Option<pb::ResponseHeader>, StoreError> {
-    let request = pb::RangeRequest { key: put.key.clone(), ..Default::default() };
-    let now = store.range_from_cluster(request).await?.kvs.pop().unwrap_or_default();
-    if now.mod_revision != expected_revision {
-        return Err(StoreError::Conflict);
-    }
-    // Setting this field adds two bytes to the request.
-    put.ignore_lease = now.lease != 0;
-    let write = store.write(|channel| {
-        let put = put.clone();
-        async move { channel.kv().put(put).await }
-    });
-    Ok(write.await?.header)
 }

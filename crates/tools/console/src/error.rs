@@ -37,6 +37,8 @@ pub(crate) enum StoreError {
         "this revision was removed by a compaction; with --backup, the console reads it from a backup"
     )]
     Compacted,
+    #[error("the events before revision {0} were compacted")]
+    EventsCompacted(i64),
     #[error(transparent)]
     Backup(#[from] BackupError),
     #[error("the key has changed since it was loaded; nothing was written")]
@@ -45,14 +47,16 @@ pub(crate) enum StoreError {
     Exists,
     #[error("this lease has expired or was revoked")]
     NoLease,
-    #[error(
-        "the connection was lost before the response arrived; check whether the change was applied"
-    )]
+    #[error("the cluster did not confirm the change; check whether it was applied")]
     OutcomeUnknown,
     #[error(
         "the request is too large for the cluster, or the response is too large for the console"
     )]
     TooLarge,
+    #[error(
+        "this value is too large for a transaction, so writing it could overwrite a concurrent write; nothing was written"
+    )]
+    ValueTooLarge,
     #[error("{0}")]
     BadRequest(&'static str),
 }
@@ -75,6 +79,25 @@ impl StoreError {
     fn refused(text: &str) -> Self {
         let text = text.strip_prefix("etcdserver: ").unwrap_or(text);
         Self::Refused(format!("the cluster rejected the request: {text}"))
+    }
+
+    /// The page repeats a read for as long as it fails with `SERVICE_UNAVAILABLE`.
+    pub(crate) fn status(&self) -> StatusCode {
+        match self {
+            Self::Unreachable(_) | Self::NoResponse | Self::NoLeader => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+            Self::Refused(_) | Self::TooLarge | Self::ValueTooLarge | Self::NoUser => {
+                StatusCode::UNPROCESSABLE_ENTITY
+            }
+            Self::Denied => StatusCode::FORBIDDEN,
+            Self::Compacted | Self::EventsCompacted(_) | Self::Backup(BackupError::NoRevision) => {
+                StatusCode::GONE
+            }
+            Self::Backup(_) | Self::OutcomeUnknown => StatusCode::BAD_GATEWAY,
+            Self::Conflict | Self::Exists | Self::NoLease => StatusCode::CONFLICT,
+            Self::BadRequest(_) => StatusCode::BAD_REQUEST,
+        }
     }
 
     /// Returns the message capitalised and with a full stop.
@@ -117,18 +140,7 @@ impl From<Status> for StoreError {
 
 impl IntoResponse for StoreError {
     fn into_response(self) -> Response {
-        let status = match &self {
-            Self::Unreachable(_) | Self::NoResponse | Self::NoLeader | Self::OutcomeUnknown => {
-                StatusCode::BAD_GATEWAY
-            }
-            Self::Refused(_) | Self::TooLarge | Self::NoUser => StatusCode::UNPROCESSABLE_ENTITY,
-            Self::Denied => StatusCode::FORBIDDEN,
-            Self::Compacted | Self::Backup(BackupError::NoRevision) => StatusCode::GONE,
-            Self::Backup(_) => StatusCode::BAD_GATEWAY,
-            Self::Conflict | Self::Exists | Self::NoLease => StatusCode::CONFLICT,
-            Self::BadRequest(_) => StatusCode::BAD_REQUEST,
-        };
-        (status, Json(serde_json::json!({ "error": self.to_sentence() }))).into_response()
+        (self.status(), Json(serde_json::json!({ "error": self.to_sentence() }))).into_response()
     }
 }
 

@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etched_backup::locks::{has_lock_word, lock_name};
 use etched_client::Channel;
+use etched_keys::locks::{has_lock_word, lock_name};
 use etched_proto::etcdserverpb as pb;
 use etched_proto::keys::prefix_end;
 use etched_proto::mvccpb::KeyValue;
@@ -76,14 +76,6 @@ async fn time_to_live(
     let seconds = response.ttl;
     let granted_seconds = response.granted_ttl;
     Ok((seconds >= 0).then_some((Lease { id, seconds, granted_seconds }, response.keys)))
-}
-
-/// Whether a lease still exists.
-///
-/// # Errors
-/// [`StoreError`].
-pub(crate) async fn exists(store: &Store, id: i64) -> Result<bool, StoreError> {
-    Ok(time_to_live(store, id, false).await?.is_some())
 }
 
 async fn ids(store: &Store) -> Result<Vec<i64>, StoreError> {

@@ -2,8 +2,10 @@
 //!
 //! ```text
 //! browser ──HTTP on loopback──> access ──> server ──> one module per kind of query ─────────> store ──gRPC──> cluster
-//!                                                      └──> view ──> kubernetes, tree          └──> backup
+//!                                                      └──> etched-keys                        └──> backup
 //! ```
+//! `etched-keys` has the history, differences, masking and guarded writes, which the console shares with `etchedutl`.
+//!
 //! Invariants:
 //! - Only the page that was opened from the printed URL can use the API.
 //! - The console has the permissions of the user's credentials, and is read-only unless `may_write` is set.
@@ -13,30 +15,24 @@ mod access;
 mod backup;
 mod change;
 mod cluster;
-mod difference;
+mod deletion;
 mod error;
 mod history;
 mod keys;
-mod kubernetes;
 mod leases;
-mod lines;
 mod live;
 mod metrics;
 mod scan;
 mod search;
-mod secret;
 mod server;
 mod sorter;
 mod store;
-mod syntax;
 mod table;
 mod times;
-mod tree;
 mod undelete;
 mod usage;
 mod users;
 mod value;
-mod view;
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -46,8 +42,6 @@ use axum::serve::ListenerExt as _;
 use etched_status::Shell;
 use etched_tls::TlsInfo;
 use tokio::net::TcpListener;
-
-pub use lines::{differing_lines, is_secret, masked, masked_differing_lines, readable};
 
 use access::SessionAuth;
 use backup::Backup;

@@ -15,7 +15,8 @@ use crate::access::{SESSION_PATH, SessionAuth, guard};
 use crate::error::StoreError;
 use crate::store::Store;
 use crate::{
-    change, cluster, history, keys, leases, live, search, times, undelete, usage, users, value,
+    change, cluster, deletion, history, keys, leases, live, search, times, undelete, usage, users,
+    value,
 };
 
 /// Maximum request size. A server accepts 1.5 MiB by default, and the same text is larger in JSON.
@@ -154,6 +155,10 @@ pub(crate) fn router(shared: AppState) -> Router {
             read_route(|store, request| async move {
                 undelete::undelete(&store, &request, false).await
             }),
+        )
+        .route(
+            "/api/deletion",
+            read_route(|store, request| async move { deletion::find(&store, &request).await }),
         )
         .route(
             "/api/usage",

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etched_client::{Channel, Client, Error, NoResponse};
+use etched_keys::{Cluster, Rejection};
 use etched_proto::etcdserverpb as pb;
 use etched_status::{Observer, Shell};
 use tokio::sync::{Mutex, Notify};
@@ -144,8 +145,8 @@ impl Store {
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
         let mut attempts = self.client.endpoints().len() + 1;
+        let mut may_log_in = true;
         loop {
-            attempts -= 1;
             let (channel, number) = self.channel().await?;
             let response = tokio::select! {
                 response = timeout(self.response_timeout(), call(channel)) => response.ok(),
@@ -158,6 +159,10 @@ impl Store {
             };
             if is_connection_lost(&status) || is_unauthenticated(&status) {
                 self.drop_channel(number, is_connection_lost(&status)).await;
+                // A member that has restarted causes both errors, so the new login does not count as an attempt.
+                if !(is_unauthenticated(&status) && std::mem::take(&mut may_log_in)) {
+                    attempts -= 1;
+                }
                 if attempts > 0 {
                     continue;
                 }
@@ -191,7 +196,13 @@ impl Store {
                     self.drop_channel(number, true).await;
                     return Err(StoreError::OutcomeUnknown);
                 }
-                Err(status) => return Err(status.into()),
+                Err(status) => {
+                    return Err(match status.into() {
+                        // A proposal that has timed out can still be committed.
+                        StoreError::NoResponse => StoreError::OutcomeUnknown,
+                        error => error,
+                    });
+                }
             }
         }
     }
@@ -217,11 +228,7 @@ impl Store {
         request: pb::RangeRequest,
         bytes_max: usize,
     ) -> Result<pb::RangeResponse, StoreError> {
-        let response = self.read(|channel| {
-            let request = request.clone();
-            async move { channel.kv().max_decoding_message_size(bytes_max).range(request).await }
-        });
-        match (response.await, &self.backup) {
+        match (Cluster::range(self, request.clone(), bytes_max).await, &self.backup) {
             (Err(StoreError::Compacted), Some(backup)) => Ok(backup.range(&request).await?),
             (response, _) => response,
         }
@@ -233,11 +240,18 @@ impl Store {
         &self,
         request: pb::RangeRequest,
     ) -> Result<pb::RangeResponse, StoreError> {
-        self.read(|channel| {
-            let request = request.clone();
-            async move { channel.kv().range(request).await }
-        })
-        .await
+        Cluster::range(self, request, usize::MAX).await
+    }
+
+    /// Returns the connected member's revision. `key` is any key that the user may read.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub(crate) async fn revision(&self, key: &Bytes) -> Result<i64, StoreError> {
+        let key = key.clone();
+        let request =
+            pb::RangeRequest { key, serializable: true, count_only: true, ..Default::default() };
+        Ok(self.range_from_cluster(request).await?.header.unwrap_or_default().revision)
     }
 
     /// Reads a key at a revision, where 0 is the newest. The read is serializable, as in `etcdctl get --consistency=s`.
@@ -257,4 +271,52 @@ impl Store {
         };
         Ok(self.range(request).await?.kvs.pop())
     }
+}
+
+/// These requests go only to the cluster, never to the backup.
+impl Cluster for Store {
+    type Error = StoreError;
+
+    fn rejection(error: &StoreError) -> Option<Rejection> {
+        match error {
+            StoreError::Compacted => Some(Rejection::Compacted),
+            StoreError::TooLarge => Some(Rejection::TooLarge),
+            StoreError::NoLease => Some(Rejection::NoLease),
+            _ => None,
+        }
+    }
+
+    async fn range(
+        &self,
+        request: pb::RangeRequest,
+        bytes_max: usize,
+    ) -> Result<pb::RangeResponse, StoreError> {
+        self.read(|channel| {
+            let request = request.clone();
+            async move { channel.kv().max_decoding_message_size(bytes_max).range(request).await }
+        })
+        .await
+    }
+
+    async fn read_txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, StoreError> {
+        self.read(|channel| txn(channel, request.clone())).await
+    }
+
+    async fn write_txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, StoreError> {
+        self.write(|channel| txn(channel, request.clone())).await
+    }
+
+    async fn has_lease(&self, id: i64) -> Result<bool, StoreError> {
+        let request = pb::LeaseTimeToLiveRequest { id, keys: false };
+        let call =
+            |channel: Channel| async move { channel.lease().lease_time_to_live(request).await };
+        Ok(self.read(call).await?.ttl >= 0)
+    }
+}
+
+async fn txn(
+    channel: Channel,
+    request: pb::TxnRequest,
+) -> Result<tonic::Response<pb::TxnResponse>, Status> {
+    channel.kv().txn(request).await
 }

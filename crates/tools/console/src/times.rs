@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use etched_backup::{Error, KeyRange, Millis};
+use etched_backup::{Error, Millis};
+use etched_keys::KeyRange;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::Backup;

@@ -9,23 +9,19 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use etched_backup::locks::may_be_lock;
+use etched_keys::rules::Rules;
+use etched_keys::write::{Outcome, Write, write_each};
+use etched_keys::{Cluster as _, Difference, KeyRange, current_revision};
 use etched_proto::etcdserverpb as pb;
-use etched_proto::keys::prefix_start;
 use etched_proto::mvccpb::KeyValue;
 use serde::{Deserialize, Serialize};
 
-use crate::change::{compare_mod_revision, put_without_txn};
 use crate::cluster::require_leader;
 use crate::error::StoreError;
 use crate::keys::Key;
-use crate::leases;
 use crate::scan::{Cursor, Scan, next_key};
 use crate::store::Store;
 
-/// Maximum number of puts and bytes per transaction. A larger value gets a separate transaction.
-const PUTS_MAX: usize = 100;
-const BYTES_MAX: usize = 1 << 20;
 /// Maximum number of keys per keys-only read, when checking which keys exist.
 const NAMES_MAX: i64 = 2_000;
 
@@ -46,6 +42,8 @@ pub(crate) struct Undeleted {
     /// or their lease has expired.
     existing: usize,
     without_lease: usize,
+    /// The number of keys that were not restored, because they are too large for a transaction.
+    too_large: usize,
     shown: i64,
     left: i64,
     next: Option<Cursor>,
@@ -64,13 +62,8 @@ pub(crate) async fn undelete(
         return Err(StoreError::BadRequest("the revision must be a positive number"));
     }
     require_leader(store).await?;
-    let now = pb::RangeRequest {
-        key: prefix_start(&scan.prefix.0),
-        count_only: true,
-        ..Default::default()
-    };
     let shown = match *shown {
-        ..=0 => store.range_from_cluster(now).await?.header.unwrap_or_default().revision,
+        ..=0 => current_revision(store, &KeyRange::with_prefix(&scan.prefix.0)).await?.revision,
         shown => shown,
     };
     let page = scan.page(store, true).await?;
@@ -84,16 +77,26 @@ pub(crate) async fn undelete(
             continue;
         }
         if let Entry::Vacant(unknown) = leases.entry(kv.lease) {
-            unknown.insert(leases::exists(store, kv.lease).await?);
+            unknown.insert(store.has_lease(kv.lease).await?);
         }
-        // Do not restore locks, because the former holder would not know that it holds the lock again.
-        let is_lock = may_be_lock(&kv);
-        if leases[&kv.lease] && !is_lock { missing.push(kv) } else { result.without_lease += 1 }
+        let has_lease_ended = !leases[&kv.lease];
+        let difference = Difference { old: None, new: Some(kv) };
+        match Rules::default().skip(&difference, has_lease_ended) {
+            None => missing.push(Write::from(difference)),
+            Some(_) => result.without_lease += 1,
+        }
     }
-    if write {
-        create_all(store, &missing, &mut result).await?;
-    } else {
-        result.keys = missing.into_iter().map(|kv| Key(kv.key)).collect();
+    if !write {
+        result.keys = missing.into_iter().map(|write| Key(write.key)).collect();
+        return Ok(result);
+    }
+    for (outcome, write) in write_each(store, &missing).await?.into_iter().zip(missing) {
+        match outcome {
+            Outcome::Written { .. } => result.keys.push(Key(write.key)),
+            Outcome::Conflict => result.existing += 1,
+            Outcome::NoLease => result.without_lease += 1,
+            Outcome::TooLarge => result.too_large += 1,
+        }
     }
     Ok(result)
 }
@@ -128,60 +131,4 @@ async fn existing_keys(
         rest = &rest[read..];
     }
     Ok(found)
-}
-
-async fn create_all(
-    store: &Store,
-    mut kvs: &[KeyValue],
-    result: &mut Undeleted,
-) -> Result<(), StoreError> {
-    let mut batch_size = PUTS_MAX;
-    while !kvs.is_empty() {
-        let mut bytes = 0;
-        let fits = |kv: &&KeyValue| {
-            bytes += 2 * kv.key.len() + kv.value.len();
-            bytes <= BYTES_MAX
-        };
-        let (batch, rest) =
-            kvs.split_at(kvs.iter().take(batch_size).take_while(fits).count().max(1));
-        match create(store, batch).await {
-            Ok(()) => result.keys.extend(batch.iter().map(|kv| Key(kv.key.clone()))),
-            Err(StoreError::Conflict | StoreError::TooLarge | StoreError::NoLease)
-                if batch.len() > 1 =>
-            {
-                batch_size = batch.len() / 2;
-                continue;
-            }
-            Err(StoreError::Conflict) => result.existing += 1,
-            Err(StoreError::NoLease) => result.without_lease += 1,
-            Err(error) => return Err(error),
-        }
-        kvs = rest;
-    }
-    Ok(())
-}
-
-/// Creates all of these keys atomically. If any of them already exists, no key is created.
-async fn create(store: &Store, kvs: &[KeyValue]) -> Result<(), StoreError> {
-    let put = |kv: &KeyValue| pb::PutRequest {
-        key: kv.key.clone(),
-        value: kv.value.clone(),
-        lease: kv.lease,
-        ..Default::default()
-    };
-    let operation =
-        |kv| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(kv))) };
-    let transaction = pb::TxnRequest {
-        compare: kvs.iter().map(|kv| compare_mod_revision(&kv.key, 0)).collect(),
-        success: kvs.iter().map(operation).collect(),
-        failure: Vec::new(),
-    };
-    let write = store.write(|channel| {
-        let transaction = transaction.clone();
-        async move { channel.kv().txn(transaction).await }
-    });
-    match (write.await, kvs) {
-        (Err(StoreError::TooLarge), [only]) => put_without_txn(store, put(only), 0).await.map(drop),
-        (response, _) => response?.succeeded.then_some(()).ok_or(StoreError::Conflict),
-    }
 }

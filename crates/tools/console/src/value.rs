@@ -1,14 +1,14 @@
 //! Reads a key's value at a revision, and diffs its values at two revisions.
 
 use bytes::Bytes;
+use etched_keys::value::difference::{Difference, difference_of_values};
+use etched_keys::value::view::{Change, Extent, Format, View, last_change, view};
 use etched_proto::mvccpb::KeyValue;
 use serde::{Deserialize, Serialize};
 
-use crate::difference::{Difference, difference_of_values};
 use crate::error::StoreError;
 use crate::keys::Key;
 use crate::store::Store;
-use crate::view::{Change, Extent, Format, View, last_change, view};
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct Wanted {

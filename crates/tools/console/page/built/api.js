@@ -1,3 +1,4 @@
+import { pause } from "./clock.js";
 export class ApiError extends Error {
     status;
     constructor(status, message) {
@@ -7,22 +8,24 @@ export class ApiError extends Error {
 }
 export const COMPACTED = 410;
 export const DENIED = 403;
+export const UNAVAILABLE = 503;
+const DISCONNECTED = 0;
+const RETRY_MILLIS = 2000;
+export const hasStatus = (error, status) => error instanceof ApiError && error.status === status;
 const TOKEN_KEY = "token";
 export const hasSecret = () => /^#[^/]/.test(location.hash);
+function disconnected(error, signal) {
+    if (signal?.aborted)
+        throw error;
+    throw new ApiError(DISCONNECTED, "The console is not responding. Restart it in the terminal.");
+}
 async function send(path, body, signal) {
     const headers = {
         "content-type": "application/json",
         authorization: `Bearer ${localStorage.getItem(TOKEN_KEY) ?? ""}`,
     };
-    let response;
-    try {
-        response = await fetch(path, { method: "POST", headers, body: JSON.stringify(body), signal: signal ?? null });
-    }
-    catch (error) {
-        if (signal?.aborted)
-            throw error;
-        throw new ApiError(0, "The console is not responding. Restart it in the terminal.");
-    }
+    const request = { method: "POST", headers, body: JSON.stringify(body), signal: signal ?? null };
+    const response = await fetch(path, request).catch((error) => disconnected(error, signal));
     if (response.ok)
         return response;
     const text = await response.text();
@@ -44,13 +47,27 @@ async function exchange() {
         return about;
     }
     catch (error) {
-        if (error instanceof ApiError && error.status === 401)
+        if (hasStatus(error, 401))
             return undefined;
         throw error;
     }
 }
 export async function post(path, body, signal) {
     return (await send(path, body, signal)).json();
+}
+export async function retrying(read, report, signal) {
+    while (true) {
+        signal.throwIfAborted();
+        try {
+            return await read();
+        }
+        catch (error) {
+            if (!hasStatus(error, UNAVAILABLE) && !hasStatus(error, DISCONNECTED))
+                throw error;
+            report(error);
+        }
+        await pause(RETRY_MILLIS, signal);
+    }
 }
 export async function* lines(path, body, signal) {
     const response = await send(path, body, signal);
@@ -59,7 +76,7 @@ export async function* lines(path, body, signal) {
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
     let rest = "";
     while (true) {
-        const { done, value } = await reader.read();
+        const { done, value } = await reader.read().catch((error) => disconnected(error, signal));
         if (done)
             return;
         const parts = (rest + value).split("\n");

@@ -1,14 +1,21 @@
-import { post } from "./api.js";
+import { hasStatus, post, retrying, UNAVAILABLE } from "./api.js";
 import { loading } from "./clock.js";
 import { differenceOf } from "./difference.js";
 import { button, element, notify, path, problem, quiet } from "./element.js";
 import { number, parse, show, toBase64 } from "./text.js";
-export async function confirmation({ title, action, isRisky, preview, act }) {
+export async function confirmation({ title, action, refusal = "Cancel", isRisky, preview, act, }) {
     const closed = new AbortController();
     const dialog = element("dialog", { class: "change", "aria-labelledby": "change-title" });
     const ended = new Promise((resolve) => dialog.addEventListener("close", resolve));
+    const content = element("div", { class: "preview" });
     const message = element("div", {}, loading());
     const report = (text) => message.replaceChildren(quiet(text));
+    const fail = (error) => message.replaceChildren(problem(error));
+    const prepare = (...notes) => retrying(() => preview(report, closed.signal), fail, closed.signal).then((parts) => {
+        content.replaceChildren(...parts);
+        message.replaceChildren(...notes);
+        submit.disabled = false;
+    }, fail);
     const write = async () => {
         submit.disabled = true;
         try {
@@ -16,22 +23,21 @@ export async function confirmation({ title, action, isRisky, preview, act }) {
             dialog.close();
         }
         catch (error) {
-            if (dialog.open)
-                message.replaceChildren(problem(error));
-            else
+            if (!dialog.open)
                 throw error;
+            fail(error);
+            if (hasStatus(error, UNAVAILABLE))
+                await prepare(quiet("The cluster is available again. Confirm once more."));
+            else
+                submit.disabled = false;
         }
     };
     const submit = button(action, () => void write(), { class: isRisky ? "risky" : "main", disabled: true });
-    const cancel = button("Cancel", () => dialog.close(), { autofocus: true });
-    dialog.append(element("h2", { id: "change-title" }, title), message, element("div", { class: "bar end" }, cancel, submit));
+    const cancel = button(refusal, () => dialog.close(), { autofocus: true });
+    dialog.append(element("h2", { id: "change-title" }, title), content, message, element("div", { class: "bar end" }, cancel, submit));
     document.body.append(dialog);
     dialog.showModal();
-    preview(report, closed.signal).then((parts) => {
-        message.replaceChildren();
-        message.before(...parts);
-        submit.disabled = false;
-    }, (error) => message.replaceChildren(problem(error)));
+    void prepare();
     await ended;
     closed.abort();
     dialog.remove();
@@ -91,6 +97,27 @@ function indented(json) {
         return token === "," ? token + line(0) : token === ":" ? ": " : token;
     });
 }
+function guardDraft(editor, isChanged) {
+    const act = async () => editor.close();
+    const close = () => {
+        if (!isChanged())
+            return editor.close();
+        const preview = async () => [element("p", {}, "What you have typed has not been written.")];
+        const labels = { title: "Discard your changes?", action: "Discard", refusal: "Keep editing" };
+        void confirmation({ ...labels, isRisky: true, preview, act });
+    };
+    editor.setAttribute("closedby", "none");
+    editor.addEventListener("keydown", (event) => {
+        if (event.key !== "Escape" || event.isComposing)
+            return;
+        event.preventDefault();
+        close();
+    });
+    const warn = (event) => isChanged() && event.preventDefault();
+    addEventListener("beforeunload", warn);
+    editor.addEventListener("close", () => removeEventListener("beforeunload", warn));
+    return close;
+}
 export async function edit(key, changed) {
     let text = "";
     let seen = 0;
@@ -114,6 +141,8 @@ export async function edit(key, changed) {
     const field = element("textarea", { rows: 16, spellcheck: "false", "aria-label": "Value" });
     const isCompact = /^[[{]/.test(text) && text.length < INDENTED_MAX && compact(text) === text;
     field.value = isCompact ? indented(text) : text;
+    const initial = field.value;
+    const close = guardDraft(dialog, () => field.value !== initial || name.value !== "");
     const review = async () => {
         const target = key ?? parse(name.value);
         if (target === "")
@@ -129,7 +158,7 @@ export async function edit(key, changed) {
         dialog.classList.remove("behind");
         field.focus();
     };
-    dialog.append(element("h2", {}, key === null ? "New key" : element("code", {}, ...path(show(key)))), ...(key === null ? [element("label", {}, "Key ", name)] : []), field, ...(isCompact ? [quiet("This JSON is stored on one line, and will be saved on one line.")] : []), element("div", { class: "bar end" }, button("Cancel", () => dialog.close()), button("Review…", () => void review(), { class: "main" })));
+    dialog.append(element("h2", {}, key === null ? "New key" : element("code", {}, ...path(show(key)))), ...(key === null ? [element("label", {}, "Key ", name)] : []), field, ...(isCompact ? [quiet("This JSON is stored on one line, and will be saved on one line.")] : []), element("div", { class: "bar end" }, button("Cancel", close), button("Review…", () => void review(), { class: "main" })));
     document.body.append(dialog);
     dialog.showModal();
 }

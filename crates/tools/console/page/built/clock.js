@@ -1,4 +1,4 @@
-import { element, problem } from "./element.js";
+import { element, messageOf, problem } from "./element.js";
 import { duration, time } from "./text.js";
 const PAUSE_MILLIS = 2000;
 const PAUSE_FACTOR = 5;
@@ -49,7 +49,7 @@ export class Age {
         tick(this.element);
     }
     failed(error) {
-        this.error = error instanceof Error ? error.message : String(error);
+        this.error = messageOf(error);
     }
     get isStale() {
         return this.readAt !== undefined && Date.now() - this.readAt > STALE_MILLIS;

@@ -1,4 +1,4 @@
-import { button, element, problem, quiet } from "./element.js";
+import { button, element, quiet } from "./element.js";
 import { counted } from "./text.js";
 const CLASSES = { "+": "added", "-": "removed", "@": "left-out", " ": "same" };
 const INVISIBLE = /(?!\t|\u200c|\u200d)[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
@@ -9,7 +9,7 @@ export function differenceOf(difference, unmasked) {
     if (!difference.is_masked)
         return linesOf(difference);
     const reveal = async () => {
-        const shown = await unmasked().then(linesOf, problem);
+        const shown = linesOf(await unmasked());
         container.replaceWith(shown);
         shown.focus();
     };

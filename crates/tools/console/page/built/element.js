@@ -52,6 +52,7 @@ export async function copy(text) {
     await navigator.clipboard.writeText(text);
     notify("Copied");
 }
+export const messageOf = (error) => (error instanceof Error ? error.message : String(error));
 export function problem(error) {
-    return element("p", { class: "problem", role: "alert" }, error instanceof Error ? error.message : String(error));
+    return element("p", { class: "problem", role: "alert" }, messageOf(error));
 }

@@ -1,9 +1,9 @@
 import { post } from "./api.js";
 import { Age, pause, update } from "./clock.js";
-import { element } from "./element.js";
+import { element, messageOf } from "./element.js";
 const PAUSE_MILLIS = 1000;
 const IDLE_PAUSE_MILLIS = 3500;
-const SAMPLES_MAX = 6;
+export const PERIOD_MAX_MILLIS = 15_000;
 const BADGES = {
     healthy: ["healthy", "good"],
     degraded: ["not healthy", "bad"],
@@ -40,15 +40,15 @@ function lines({ members, report }) {
     return nodes;
 }
 class Health {
-    samples = [];
+    latest;
+    previous;
     error;
     listeners = new Set();
     listen(draw, signal) {
         const age = new Age();
         const listener = () => {
-            const sample = this.samples.at(-1);
-            if (sample && draw(sample) !== false)
-                age.read(sample.at);
+            if (this.latest && draw(this.latest, this.previous) !== false)
+                age.read(this.latest.at);
             if (this.error)
                 age.failed(this.error);
         };
@@ -61,26 +61,26 @@ class Health {
         const never = new AbortController().signal;
         while (true) {
             update(list, await this.read());
-            const latest = this.error ? undefined : this.samples.at(-1);
+            const latest = this.error ? undefined : this.latest;
             const [text, style] = BADGES[latest?.report.health ?? "unknown"];
             state.textContent = text;
             state.className = `mode ${style}`;
             for (const listener of this.listeners)
                 listener();
-            await pause(latest?.report.isSettled && this.samples.length > 1 ? IDLE_PAUSE_MILLIS : PAUSE_MILLIS, never);
+            await pause(latest?.report.isSettled && this.previous ? IDLE_PAUSE_MILLIS : PAUSE_MILLIS, never);
         }
     }
     async read() {
         try {
             const sample = { ...(await post("/api/members", {})), at: Date.now() };
             this.error = undefined;
-            if (this.samples.push(sample) > SAMPLES_MAX)
-                this.samples.shift();
+            this.previous = this.latest && sample.at - this.latest.at <= PERIOD_MAX_MILLIS ? this.latest : undefined;
+            this.latest = sample;
             return lines(sample);
         }
         catch (error) {
             this.error = error;
-            return [unknown(error instanceof Error ? error.message : String(error))];
+            return [unknown(messageOf(error))];
         }
     }
 }

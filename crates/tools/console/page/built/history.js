@@ -1,4 +1,4 @@
-import { ApiError, COMPACTED, post } from "./api.js";
+import { COMPACTED, hasStatus, post, retrying } from "./api.js";
 import { restore } from "./change.js";
 import { loading } from "./clock.js";
 import { differenceOf } from "./difference.js";
@@ -34,6 +34,7 @@ export class History {
     async loadMore(from) {
         const { key, signal } = this.subject;
         const limit = this.list.childElementCount + PAGE_ENTRIES;
+        const report = (error) => this.end.replaceChildren(problem(error));
         let cursor = from;
         try {
             while (true) {
@@ -41,7 +42,7 @@ export class History {
                 const searching = isSearching ? quiet(`Searching at revision ${number(cursor.revision)}…`) : loading();
                 this.end.replaceChildren(cursor.in_backup ? quiet("Reading the backup…") : searching);
                 const body = { key: toBase64(key), from: cursor, is_thorough: this.isThorough };
-                const page = await post("/api/history", body, signal);
+                const page = await retrying(() => post("/api/history", body, signal), report, signal);
                 this.add(page, cursor.in_backup);
                 if (page.next === null || this.list.childElementCount >= limit)
                     return this.finish(page);
@@ -127,17 +128,22 @@ export class History {
         const { key, signal } = this.subject;
         const put = entry.kind === "put" ? entry : undefined;
         const body = { key: toBase64(key), from: put?.version === 1 ? null : entry.revision - 1, to: put?.readable_at };
-        const spinner = loading();
+        let shown = loading();
+        const replace = (next) => {
+            shown.replaceWith(next);
+            shown = next;
+        };
         const read = (masked) => post("/api/difference", { ...body, masked }, signal);
-        content.replaceChildren(spinner, put ? this.actions(put) : "");
+        content.replaceChildren(shown, put ? this.actions(put) : "");
         try {
-            spinner.replaceWith(differenceOf(await read(true), () => read(false)));
+            const difference = await retrying(() => read(true), (error) => replace(problem(error)), signal);
+            replace(differenceOf(difference, () => read(false)));
             if (!put)
                 content.append(this.deletionActions(entry.revision - 1));
         }
         catch (error) {
-            const compacted = error instanceof ApiError && error.status === COMPACTED;
-            spinner.replaceWith(compacted ? quiet(this.compactedNote("The version before this one was")) : problem(error));
+            const compacted = hasStatus(error, COMPACTED);
+            replace(compacted ? quiet(this.compactedNote("The version before this one was")) : problem(error));
         }
     }
     deletionActions(before) {

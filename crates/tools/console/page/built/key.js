@@ -1,4 +1,4 @@
-import { post } from "./api.js";
+import { post, retrying } from "./api.js";
 import { edit, remove } from "./change.js";
 import { Age, hasSelection, loading, pause, redraw } from "./clock.js";
 import { coloured } from "./colours.js";
@@ -29,7 +29,7 @@ export class KeyPane {
     async start() {
         const { revision, signal } = this.subject;
         this.element.replaceChildren(this.heading(), loading());
-        await this.refresh().then(() => revision === 0 && this.age.read(), () => { });
+        await retrying(() => this.refresh(), () => { }, signal).then(() => revision === 0 && this.age.read(), () => { });
         if (revision === 0)
             void pause(FIRST_PAUSE_MILLIS, signal).then(() => this.age.follow(() => this.refresh(), signal));
     }

@@ -10,8 +10,7 @@ const TOP = 8;
 const BOTTOM = 20;
 const LEFT = 60;
 const points = new Map();
-health.listen(({ at, members }) => {
-    const [previous, latest] = health.samples.slice(-2);
+health.listen(({ at, members }, previous) => {
     for (const { id, metrics } of members) {
         const series = (points.get(id) ?? []).filter((point) => point.at > at - SPAN_MAX_MILLIS);
         const before = new Map(previous?.members.find((member) => member.id === id)?.metrics?.syncs);
@@ -19,7 +18,7 @@ health.listen(({ at, members }) => {
             limit,
             count - (before.get(limit) ?? count),
         ]);
-        const millis = latest && percentile(since);
+        const millis = percentile(since);
         if (millis !== undefined && series.at(-1)?.at !== at)
             series.push({ at, millis });
         points.set(id, series);

@@ -61,7 +61,7 @@ function revokeControl(about, id) {
 async function lease(about, id, signal) {
     const found = await post("/api/lease", { id }, signal);
     if (!found)
-        return [element("p", {}, "This lease has expired, was revoked, or never existed.")];
+        return [];
     const times = element("p", {}, `Granted for ${duration(found.granted_seconds)}. Expires in `, timeLeft(found), ".");
     return [times, ...keysOf(found), revokeControl(about, found.id)];
 }
@@ -84,18 +84,29 @@ function lock(about, { name, count, queue }) {
     const next = holder
         ? `It is released when the ${isElection ? "leader" : "holder"} gives it up, or when its lease expires. If the lease is being renewed, its client is still running.`
         : "The first key has no lease, so it stays until somebody deletes it.";
-    const mayBlock = count > 1 || queue[0]?.key === name;
-    return element("div", { class: "lock" }, heading, table(headers, rows, `Queue of ${title}`), count > queue.length && quiet(`${number(count - queue.length)} more waiting.`), mayBlock && quiet(next), mayBlock && holder && revokeControl(about, holder.id));
+    return element("div", { class: "lock" }, heading, table(headers, rows, `Queue of ${title}`), count > queue.length && quiet(`${number(count - queue.length)} more waiting.`), quiet(next), holder && revokeControl(about, holder.id));
 }
 async function locks(about, name, signal) {
     const body = { name: name === undefined ? null : toBase64(name) };
     const { locks: all, is_cut } = await post("/api/locks", body, signal);
     all.sort((a, b) => b.count - a.count);
-    const none = name === undefined ? "No locks or elections were found." : "No client holds or awaits this lock.";
     return [
-        ...(all.length > 0 ? all.map((item) => lock(about, item)) : [quiet(none)]),
-        ...(is_cut ? [quiet("There may be more. Enter the name of a lock to see it.")] : []),
+        ...all.map((item) => lock(about, item)),
+        ...(is_cut ? [quiet("There may be more locks. Enter the name of one to see it.")] : []),
     ];
+}
+async function lockOrLease(about, name, signal) {
+    const id = name.trim();
+    const asLease = async () => {
+        const parts = /^[0-9a-f]{1,16}$/i.test(id) ? await lease(about, id, signal) : [];
+        return parts.length > 0 ? [element("div", { class: "lock" }, element("h3", {}, `Lease ${id}`), ...parts)] : [];
+    };
+    const results = await Promise.allSettled([locks(about, name, signal), asLease()]);
+    const found = results.flatMap((result) => (result.status === "fulfilled" ? result.value : []));
+    const failure = results.find((result) => result.status === "rejected");
+    if (failure && found.length === 0)
+        throw failure.reason;
+    return found;
 }
 export function leasesView(about, id, name, signal) {
     const field = element("input", {
@@ -105,14 +116,26 @@ export function leasesView(about, id, name, signal) {
         "aria-label": "Lease or lock",
         placeholder: "Lease ID or lock name",
     });
-    const go = (hash) => {
-        location.hash = field.value ? hash : "#/leases";
-    };
-    const asLease = () => go(`#/leases/${encodeURIComponent(field.value.trim())}`);
-    const asLock = () => go(`#/leases?${new URLSearchParams({ lock: toBase64(parse(field.value)) })}`);
     const onsubmit = (event) => {
         event.preventDefault();
-        (/^\s*[0-9a-f]{12,16}\s*$/i.test(field.value) ? asLease : asLock)();
+        location.hash = field.value
+            ? `#/leases?${new URLSearchParams({ name: toBase64(parse(field.value)) })}`
+            : "#/leases";
     };
-    return element("div", { class: "sections" }, element("h1", { class: "unseen" }, "Leases and locks"), element("form", { class: "bar", onsubmit }, field, button("Show lease", asLease), button("Show lock", asLock)), id !== "" && section(`Lease ${id}`, () => lease(about, id, signal), signal), id === "" && section("Locks and elections", () => locks(about, name, signal), signal), id === "" && name === undefined && section("Leases", () => leases(signal), signal));
+    const part = (title, load, none) => section(title, () => load().then((parts) => (parts.length > 0 ? parts : [quiet(none)])), signal);
+    const parts = () => {
+        if (id !== "")
+            return [
+                part(`Lease ${id}`, () => lease(about, id, signal), "This lease has expired, was revoked, or never existed."),
+            ];
+        if (name !== undefined)
+            return [
+                part("Lock or lease", () => lockOrLease(about, name, signal), "No lock has this name, and no lease has this ID."),
+            ];
+        return [
+            part("Locks and elections", () => locks(about, undefined, signal), "No locks or elections were found."),
+            section("Leases", () => leases(signal), signal),
+        ];
+    };
+    return element("div", { class: "sections" }, element("h1", { class: "unseen" }, "Leases and locks"), element("form", { class: "bar", onsubmit }, field, element("button", {}, "Show")), ...parts());
 }

@@ -1,8 +1,9 @@
+import { COMPACTED, retrying } from "./api.js";
 import { button, element, keyLink, problem } from "./element.js";
 import { Rates, watch } from "./rates.js";
 import { clockTime, counted, fromBase64, parse, query, show, size } from "./text.js";
 const EVENTS_MAX = 200;
-const WAITING = "Waiting for changes…";
+const PERIOD_MILLIS = 10_000;
 export class Live {
     prefix;
     separator;
@@ -15,8 +16,8 @@ export class Live {
     paused = new AbortController();
     isRunning = false;
     pending = [];
-    timer = 0;
     next = 0;
+    total = 0;
     constructor(prefix, separator, signal) {
         this.prefix = prefix;
         this.separator = separator;
@@ -44,40 +45,44 @@ export class Live {
         this.isRunning = true;
         this.pause.textContent = "Pause";
         this.state.textContent = "Connecting…";
-        const error = await watch(this.prefix, this.next, (batch) => this.receive(batch), signal).catch((end) => end);
-        this.isRunning = false;
-        clearInterval(this.timer);
-        this.timer = 0;
+        const timer = setInterval(() => this.draw(), 1000);
+        const stop = (error) => {
+            this.rates.stop("Unknown, because the watch is not running.");
+            this.state.replaceChildren(signal.aborted ? "Paused. Missed events appear on resume." : problem(error));
+        };
+        const follow = () => watch(this.prefix, this.next, (batch) => this.receive(batch), signal);
+        await retrying(follow, stop, signal).catch(stop);
+        clearInterval(timer);
         this.drawEvents();
-        this.rates.clear("Unknown, because the watch is not running.");
+        this.isRunning = false;
         this.pause.textContent = "Continue";
-        this.state.replaceChildren(signal.aborted ? "Paused. Missed events appear on resume." : problem(error));
     }
-    receive({ events, revision, end }) {
-        if (revision > 0)
-            this.next = revision + 1;
-        if (this.timer === 0 && end === null) {
-            this.timer = window.setInterval(() => this.draw(), 1000);
-            this.draw();
-        }
-        for (const event of events) {
-            this.rates.count(event);
-            this.pending.unshift({ event, at: Date.now() });
-            if (this.pending.length > EVENTS_MAX)
-                this.pending.length = EVENTS_MAX;
-        }
+    receive(batch) {
+        if (batch.revision > 0)
+            this.next = batch.revision + 1;
+        this.total += batch.events.length;
+        this.state.textContent = this.total > 0 ? `${counted(this.total, "change")} so far` : "Waiting for changes…";
+        this.rates.count(batch);
+        const at = Date.now();
+        const newest = batch.events.slice(-EVENTS_MAX).map((event) => ({ event, at }));
+        this.pending = [...this.pending, ...newest].slice(-EVENTS_MAX);
+        if (batch.end?.status !== COMPACTED)
+            return;
+        this.drawEvents();
+        this.list.prepend(element("li", { class: "problem" }, batch.end.error));
     }
     draw() {
         this.drawEvents();
-        const { total, seconds } = this.rates.draw();
-        this.state.textContent = total > 0 ? `${counted(total, "change")} in ${seconds} s` : WAITING;
+        this.rates.draw(PERIOD_MILLIS);
     }
     drawEvents() {
         const history = query("", this.separator);
         history.set("tab", "history");
-        const rows = this.pending.map(({ event, at }) => {
+        const rows = this.pending.toReversed().map(({ event, at }) => {
             const what = event.is_deletion ? "deleted" : event.is_creation ? "created" : "changed";
-            return element("li", { class: what }, element("time", {}, clockTime(at)), element("span", { class: "what" }, what), keyLink(fromBase64(event.key), history), element("span", { class: "quiet" }, event.is_deletion ? "" : size(event.bytes)));
+            return element("li", { class: what }, event.is_replayed
+                ? element("span", { class: "when quiet", title: "The watch was not running at the time." }, "time unknown")
+                : element("time", { class: "when" }, clockTime(at)), element("span", { class: "what" }, what), keyLink(fromBase64(event.key), history), element("span", { class: "quiet" }, event.is_deletion ? "" : size(event.bytes)));
         });
         this.pending = [];
         this.list.prepend(...rows);

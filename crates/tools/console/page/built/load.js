@@ -1,26 +1,21 @@
-import { pause, update } from "./clock.js";
-import { element, quiet, share, table } from "./element.js";
+import { retrying } from "./api.js";
+import { update } from "./clock.js";
+import { element, messageOf, quiet, share, table } from "./element.js";
 import { health } from "./health.js";
-import { Rates, watch } from "./rates.js";
+import { periodNote, Rates, watch } from "./rates.js";
 import { counted, number, size } from "./text.js";
 const ROWS_MAX = 20;
-const RETRY_MILLIS = 3000;
-function rates(counters) {
-    if (health.samples.length < 2)
-        return undefined;
+function rates(latest, previous, counters) {
     const sums = new Map();
-    const now = health.samples.at(-1);
-    for (const { id, metrics } of now?.members ?? []) {
-        const metricsOf = (sample) => sample.members.find((member) => member.id === id)?.metrics;
-        const first = health.samples.find(metricsOf);
-        const old = first && metricsOf(first);
-        if (!now || !metrics || !old || first === now)
+    for (const { id, metrics } of latest.members) {
+        const old = previous.members.find((member) => member.id === id)?.metrics;
+        if (!metrics || !old)
             continue;
         const before = new Map(counters(old));
         for (const [name, count] of counters(metrics)) {
             const earlier = before.get(name) ?? 0;
             const added = count >= earlier ? count - earlier : count;
-            sums.set(name, (sums.get(name) ?? 0) + (added * 1000) / (now.at - first.at));
+            sums.set(name, (sums.get(name) ?? 0) + (added * 1000) / (latest.at - previous.at));
         }
     }
     return sums;
@@ -38,13 +33,15 @@ function missingDataNotes(members, what) {
         ...(missing.length > 0 ? [quiet(`There are no metrics from ${names(missing)}.`)] : []),
     ];
 }
-function clients({ members }) {
+function clients(latest, previous) {
+    const { members } = latest;
     const notes = missingDataNotes(members, "which client sends the requests. The calls and keys below may identify it");
     if (!members.some(({ metrics }) => metrics?.is_etched))
         return notes;
-    const [requests, received, sent] = ["requests", "received_bytes", "sent_bytes"].map((name) => rates((metrics) => Object.entries(metrics.clients).map(([address, client]) => [address, client[name]])));
-    if (!requests || !received || !sent)
+    if (!previous)
         return [quiet("Measuring…")];
+    const ratesOf = (name) => rates(latest, previous, ({ clients }) => Object.entries(clients).map(([address, client]) => [address, client[name]]));
+    const [requests, received, sent] = [ratesOf("requests"), ratesOf("received_bytes"), ratesOf("sent_bytes")];
     const addresses = new Set([requests, sent, received].flatMap((all) => topRates(all).map(([address]) => address)));
     const top = Math.max(1, ...requests.values());
     const rows = [...addresses].map((address) => [
@@ -54,15 +51,22 @@ function clients({ members }) {
         `${size(sent.get(address) ?? 0)}/s`,
     ]);
     const note = quiet("Clients are identified by address. This console is one of them.");
-    return [table(["Client", "Requests per second", "Sent", "Received"], rows, "Clients"), note, ...notes];
+    return [
+        table(["Client", "Requests per second", "Sent", "Received"], rows, "Clients"),
+        periodNote(latest.at - previous.at),
+        note,
+        ...notes,
+    ];
 }
-function calls() {
-    const all = rates((metrics) => Object.entries(metrics.calls));
-    if (!all)
+function calls(latest, previous) {
+    if (!previous)
         return [quiet("Measuring…")];
+    const all = rates(latest, previous, (metrics) => Object.entries(metrics.calls));
     const top = Math.max(1, ...all.values());
     const rows = topRates(all).map(([name, rate]) => [name, share(rate, top, rate.toFixed(1))]);
-    return [rows.length > 0 ? table(["Call", "Per second"], rows, "Calls") : quiet("The metrics show no calls.")];
+    if (rows.length === 0)
+        return [quiet("The metrics show no calls.")];
+    return [table(["Call", "Per second"], rows, "Calls"), periodNote(latest.at - previous.at)];
 }
 function watchers({ members }) {
     const rows = members.flatMap(({ id, name, metrics }) => {
@@ -87,31 +91,18 @@ function watchers({ members }) {
         ...missingDataNotes(members, "which clients have lagging watchers"),
     ];
 }
-async function countKeys(keys, signal) {
-    keys.clear("Connecting…");
-    while (!signal.aborted) {
-        let timer = 0;
-        const receive = ({ events, end }) => {
-            if (timer === 0 && end === null) {
-                timer = window.setInterval(() => keys.draw(), 1000);
-                keys.draw();
-            }
-            for (const event of events)
-                keys.count(event);
-        };
-        const error = await watch("", 0, receive, signal).catch((end) => end);
-        clearInterval(timer);
-        keys.clear(`Cannot watch all keys. ${error.message} Use the Live tab to watch one prefix.`);
-        await pause(RETRY_MILLIS, signal);
-    }
+function mostWrittenKeys(separator, signal) {
+    const keys = new Rates(separator);
+    health.listen((latest, previous = latest) => keys.draw(latest.at - previous.at), signal);
+    const stop = (error, advice = "") => keys.stop(`Cannot watch all keys. ${messageOf(error)} ${advice}`);
+    retrying(() => watch("", 0, (batch) => keys.count(batch), signal), stop, signal).catch((error) => stop(error, "Use the Live tab to watch one prefix."));
+    return keys.keyTable;
 }
 export function loadView(separator, signal) {
     const part = (title, ...children) => element("section", {}, element("h2", {}, title), ...children);
     const sampled = (title, draw) => {
         const body = element("div", {}, quiet("Measuring…"));
-        return part(title, health.listen((sample) => update(body, draw(sample)), signal), body);
+        return part(title, health.listen((latest, previous) => update(body, draw(latest, previous)), signal), body);
     };
-    const keys = new Rates(separator);
-    void countKeys(keys, signal);
-    return element("div", { class: "sections" }, element("h1", { class: "unseen" }, "Load"), sampled("Clients", clients), element("div", { class: "columns" }, part("Most written keys", keys.keyTable), sampled("Calls", calls)), sampled("Lagging watchers", watchers));
+    return element("div", { class: "sections" }, element("h1", { class: "unseen" }, "Load"), sampled("Clients", clients), element("div", { class: "columns" }, part("Most written keys", mostWrittenKeys(separator, signal)), sampled("Calls", calls)), sampled("Lagging watchers", watchers));
 }

@@ -1,7 +1,7 @@
 import { ApiError, hasSecret, open } from "./api.js";
 import { edit } from "./change.js";
 import { clusterView } from "./cluster.js";
-import { button, element, notify, problem } from "./element.js";
+import { button, element, messageOf, notify, problem } from "./element.js";
 import { health } from "./health.js";
 import { KeyPane } from "./key.js";
 import { leasesView } from "./leases.js";
@@ -10,10 +10,10 @@ import { loadView } from "./load.js";
 import { folderOf } from "./rates.js";
 import { treeError } from "./rights.js";
 import { Search, searchAddress, searchView } from "./search.js";
-import { fromBase64, number, parse, show, toBase64, utf8 } from "./text.js";
+import { fromBase64, number, parse, query as queryOf, show, toBase64, utf8 } from "./text.js";
 import { revisionOf } from "./time.js";
 import { Tree } from "./tree.js";
-import { undelete } from "./undelete.js";
+import { deletionOffer, undelete } from "./undelete.js";
 function route() {
     const [path = "", query = ""] = location.hash.slice(2).split("?");
     const [view = "", part] = path.split("/");
@@ -33,6 +33,14 @@ function address(key, query) {
     params.delete("tab");
     const path = key === undefined ? "" : `/${encodeURIComponent(toBase64(key))}`;
     return `#/keys${path}${params.size > 0 ? `?${params}` : ""}`;
+}
+function addressAt(key, query, revision) {
+    const other = new URLSearchParams(query);
+    if (revision > 0)
+        other.set("revision", String(revision));
+    else
+        other.delete("revision");
+    return address(key, other);
 }
 class Keys {
     about;
@@ -64,11 +72,19 @@ class Keys {
             this.treeRequests.abort();
             this.treeRequests = new AbortController();
             const { signal } = this.treeRequests;
-            const tree = new Tree({ prefix, separator: parse(separator), revision, signal }, (chosen) => this.go(address(chosen, query)));
+            const offer = element("div", { class: "past bar", role: "status" });
+            const treeSource = { prefix, separator: parse(separator), revision, signal };
+            const emptied = async (isEmpty) => {
+                const parts = isEmpty
+                    ? await deletionOffer(this.about, treeSource, (at) => addressAt(undefined, query, at))
+                    : [];
+                offer.replaceChildren(...(tree.isEmpty ? parts : []));
+            };
+            const tree = new Tree(treeSource, (chosen) => this.go(address(chosen, query)), emptied);
             this.tree = tree;
             const hadFocus = document.activeElement?.closest(".tools");
             const side = element("div", { class: "side" }, tree.age.element, tree.element);
-            this.element.replaceChildren(this.tools(prefix, separator, revision), side, this.detail);
+            this.element.replaceChildren(this.tools(prefix, separator, revision, offer), side, this.detail);
             if (hadFocus)
                 this.element.querySelector("input")?.focus();
             const searchNames = () => {
@@ -96,26 +112,19 @@ class Keys {
         await loading;
         if (this.shown !== route || key !== undefined || prefix === "")
             return;
-        if (this.tree?.beginsWithKey || this.tree?.isEmpty)
+        const isFolder = separator !== "" && prefix.endsWith(parse(separator));
+        if (this.tree?.beginsWithKey || (this.tree?.isEmpty && !isFolder))
             await this.open(prefix, route, "value");
     }
     async open(key, { query }, tab) {
-        const at = (revision) => {
-            const other = new URLSearchParams(query);
-            if (revision > 0)
-                other.set("revision", String(revision));
-            else
-                other.delete("revision");
-            return address(key, other);
-        };
+        const at = (revision) => addressAt(key, query, revision);
         this.keyRequests = new AbortController();
         const { about, keyRequests } = this;
         const revision = Number(query.get("revision") ?? 0);
         const folderAddress = (revision) => {
             const other = new URLSearchParams(query);
             other.set("prefix", toBase64(folderOf(key, parse(query.get("separator") ?? "/")) || key));
-            other.set("revision", String(revision));
-            return address(undefined, other);
+            return addressAt(undefined, other, revision);
         };
         const subject = {
             about,
@@ -144,7 +153,7 @@ class Keys {
         this.source = "";
         this.go(hash);
     }
-    tools(prefix, separator, revision) {
+    tools(prefix, separator, revision, offer) {
         const field = element("input", {
             type: "search",
             class: "prefix",
@@ -168,38 +177,35 @@ class Keys {
             placeholder: "now",
         });
         const failure = element("div", { class: "past" });
-        const submit = async (event) => {
+        const withFields = (act) => async (event) => {
             event?.preventDefault();
             try {
-                this.moment = await revisionOf(at.value);
+                if (at.value !== String(this.moment.revision))
+                    this.moment = await revisionOf(at.value);
             }
             catch (error) {
                 return failure.replaceChildren(problem(error));
             }
-            const query = new URLSearchParams();
-            if (field.value)
-                query.set("prefix", toBase64(parse(field.value)));
-            if (sepField.value !== "/")
-                query.set("separator", sepField.value);
-            if (this.moment.revision > 0)
-                query.set("revision", String(this.moment.revision));
-            this.reload(address(undefined, query));
+            act(parse(field.value), this.moment.revision);
         };
-        const back = () => {
-            at.value = "";
-            void submit();
+        const showTree = (prefix, revision) => this.reload(addressAt(undefined, queryOf(prefix, parse(sepField.value)), revision));
+        const search = (_, revision) => this.go(searchAddress({ text: utf8(field.value), prefix: "", inValues: true, revision }));
+        const restore = (prefix, revision) => {
+            if (revision === 0)
+                return failure.replaceChildren(problem("Enter a revision or time before the deletion."));
+            showTree(prefix, revision);
+            void undelete(prefix, revision, () => showTree(prefix, 0));
         };
-        const search = () => this.go(searchAddress({ text: utf8(field.value), prefix: "", inValues: true, revision }));
-        return element("form", { class: "tools", role: "search", onsubmit: submit }, field, element("label", {}, "Separator ", sepField), element("label", {}, "Revision or time ", at), element("button", { class: "main" }, "Show"), button("Find anywhere", search), this.about.may_write &&
+        return element("form", { class: "tools", role: "search", onsubmit: withFields(showTree) }, field, element("label", {}, "Separator ", sepField), element("label", {}, "Revision or time ", at), element("button", { class: "main" }, "Show"), button("Find anywhere", withFields(search)), this.about.may_write &&
             revision === 0 &&
             button("New key…", () => void edit(null, (key) => this.reload(address(key, new URLSearchParams(separatorOf(route())))))), revision > 0 &&
-            element("p", { class: "past" }, `These are the keys as of revision ${number(revision)}. `, this.moment.revision === revision && `${this.moment.note} `, button("Back to now", back), " ", this.about.may_write
-                ? button("Restore deleted keys…", () => void undelete(prefix, revision, back))
-                : "To restore deleted keys, start the console with --write."), failure);
+            element("p", { class: "past" }, `These are the keys as of revision ${number(revision)}. `, this.moment.revision === revision && `${this.moment.note} `, button("Back to now", () => showTree(parse(field.value), 0)), " ", this.about.may_write
+                ? button("Restore deleted keys…", withFields(restore))
+                : "To restore deleted keys, start the console with --write."), failure, offer);
     }
 }
 function help(prefix, keyHref) {
-    return element("div", { class: "help" }, element("h1", {}, "Choose a key"), element("p", {}, "Its value appears here. History shows its earlier values and who changed them."), element("p", {}, "To find a deleted key, enter its full name above, or an earlier revision."), prefix !== "" &&
+    return element("div", { class: "help" }, element("h1", {}, "Choose a key"), element("p", {}, "Its value appears here. History shows its earlier values. For a Kubernetes object, it also names the program that wrote each one."), element("p", {}, "To find a deleted key or prefix, enter its full name above."), prefix !== "" &&
         element("p", {}, element("a", { href: keyHref }, "History of the key ", element("bdi", {}, show(prefix)))));
 }
 async function main() {
@@ -207,7 +213,7 @@ async function main() {
     addEventListener("unhandledrejection", (event) => {
         if (event.reason?.name === "AbortError")
             return event.preventDefault();
-        notify(event.reason instanceof Error ? event.reason.message : String(event.reason));
+        notify(messageOf(event.reason));
         if (event.reason instanceof ApiError)
             event.preventDefault();
     });
@@ -255,11 +261,11 @@ async function main() {
         }
         const separator = parse(params.get("separator") ?? "/");
         const { signal } = running;
-        const lock = current.query.get("lock");
+        const name = current.query.get("name");
         const views = new Map([
             ["live", () => new Live(fromBase64(current.query.get("prefix") ?? ""), separator, signal).element],
             ["search", () => searchView(current.query, go, signal)],
-            ["leases", () => leasesView(about, current.key ?? "", lock === null ? undefined : fromBase64(lock), signal)],
+            ["leases", () => leasesView(about, current.key ?? "", name === null ? undefined : fromBase64(name), signal)],
             ["load", () => loadView(separator, signal)],
         ]);
         keys?.leave();

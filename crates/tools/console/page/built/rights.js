@@ -1,4 +1,4 @@
-import { ApiError, DENIED, post } from "./api.js";
+import { DENIED, hasStatus, post } from "./api.js";
 import { element, problem } from "./element.js";
 import { fromBase64, show, toBase64 } from "./text.js";
 function prefixOf(key, end) {
@@ -29,8 +29,7 @@ function link(permission) {
     return element("a", { href: `#/keys?prefix=${encodeURIComponent(toBase64(prefix))}` }, text);
 }
 export async function treeError(error) {
-    const isDenied = error instanceof ApiError && error.status === DENIED;
-    if (!isDenied)
+    if (!hasStatus(error, DENIED))
         return element("div", { class: "tree refused" }, problem(error));
     const users = await post("/api/users", {}).catch(() => undefined);
     const permissions = (users?.roles ?? []).flatMap((role) => role.permissions);

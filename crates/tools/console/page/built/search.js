@@ -1,4 +1,4 @@
-import { post } from "./api.js";
+import { post, retrying } from "./api.js";
 import { secondsSince, ticking } from "./clock.js";
 import { button, element, keyLink, problem } from "./element.js";
 import { counted, duration, fromBase64, number, parse, show, toBase64, utf8 } from "./text.js";
@@ -47,17 +47,21 @@ export class Search {
         const signal = AbortSignal.any([this.signal, this.running.signal]);
         [this.control.textContent, this.state.textContent] = ["Stop", "Searching…"];
         this.failure.replaceChildren();
+        const report = (error) => this.failure.replaceChildren(problem(error));
         let isDone = false;
         try {
             while (!isDone && this.list.childElementCount < limit) {
                 const body = { text: toBase64(text), prefix: toBase64(prefix), in_values: inValues, revision, from: this.from };
-                this.add(await post("/api/search", body, signal));
+                this.add(await retrying(() => post("/api/search", body, signal), report, signal));
+                this.failure.replaceChildren();
                 isDone = this.from === null;
             }
         }
         catch (error) {
-            if (!signal.aborted)
-                this.failure.replaceChildren(problem(error));
+            if (signal.aborted)
+                this.failure.replaceChildren();
+            else
+                report(error);
         }
         this.running = undefined;
         this.control.textContent = "Continue";

@@ -1,6 +1,6 @@
-import { post } from "./api.js";
+import { post, retrying } from "./api.js";
 import { Age, pause } from "./clock.js";
-import { element } from "./element.js";
+import { element, messageOf } from "./element.js";
 import { fromBase64, number, show, toBase64 } from "./text.js";
 const ROW_PIXELS = 28;
 const OVERSCAN_ROWS = 12;
@@ -15,6 +15,7 @@ const isLoaded = (row) => row.kind === "key" || row.kind === "folder";
 export class Tree {
     source;
     select;
+    emptied;
     element;
     age = new Age();
     rows = [];
@@ -24,12 +25,14 @@ export class Tree {
     current = -1;
     isCounting = false;
     canCount = true;
+    wasEmpty = false;
     selected;
     typed = "";
     typedAt = 0;
-    constructor(source, select) {
+    constructor(source, select, emptied) {
         this.source = source;
         this.select = select;
+        this.emptied = emptied;
         this.container = element("div", { class: "rows", role: "presentation" });
         this.element = element("div", {
             class: "tree",
@@ -153,11 +156,14 @@ export class Tree {
         }
     }
     load(row) {
-        row.loading ??= this.read(row.level)
-            .catch((error) => {
-            const text = error instanceof Error ? error.message : String(error);
-            return [Object.assign(row, { kind: "failed", label: `${text} (click to try again)`, error })];
-        })
+        const report = (error) => {
+            Object.assign(row, { label: messageOf(error), error });
+            this.draw();
+        };
+        row.loading ??= retrying(() => this.read(row.level), report, this.source.signal)
+            .catch((error) => [
+            Object.assign(row, { kind: "failed", label: `${messageOf(error)} (click to try again)`, error }),
+        ])
             .then((rows) => {
             const index = this.rows.indexOf(row);
             if (index >= 0)
@@ -226,6 +232,10 @@ export class Tree {
         else
             this.element.removeAttribute("aria-activedescendant");
         void this.count(first, last);
+        if (this.isEmpty === this.wasEmpty)
+            return;
+        this.wasEmpty = this.isEmpty;
+        this.emptied(this.isEmpty);
     }
     drawLines(first, last) {
         const before = this.lines;
@@ -236,6 +246,7 @@ export class Tree {
             const state = [
                 index,
                 kind,
+                row.label,
                 isOpen,
                 count,
                 level.next === null && level.size,
@@ -270,7 +281,7 @@ export class Tree {
             "aria-setsize": row.level.next === null ? Math.max(row.level.size, 1) : -1,
             "aria-expanded": isFolder ? String(row.isOpen) : undefined,
             "aria-selected": String(isSelected),
-        }, element("span", { class: "label" }, row.label), isFolder && element("span", { class: "count" }, row.count === undefined ? "" : number(row.count)));
+        }, element("span", row.error ? { class: "label problem", role: "alert" } : { class: "label" }, row.label), isFolder && element("span", { class: "count" }, row.count === undefined ? "" : number(row.count)));
         line.style.top = `${index * ROW_PIXELS}px`;
         line.style.paddingInlineStart = `${row.level.depth * 16 + 26}px`;
         return line;
@@ -281,7 +292,7 @@ export class Tree {
             return;
         this.isCounting = true;
         try {
-            await this.readCounts(uncounted.slice(0, COUNT_BATCH_SIZE));
+            await retrying(() => this.readCounts(uncounted.slice(0, COUNT_BATCH_SIZE)), () => { }, this.source.signal);
         }
         catch {
             this.canCount = false;

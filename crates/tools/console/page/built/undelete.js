@@ -1,12 +1,28 @@
-import { post } from "./api.js";
+import { post, retrying } from "./api.js";
 import { confirmation } from "./change.js";
 import { element, notify, quiet } from "./element.js";
 import { counted, fromBase64, number, show, toBase64 } from "./text.js";
 const PREVIEW_KEYS_MAX = 200;
+export async function deletionOffer(about, { prefix, revision, signal }, address) {
+    const read = () => post("/api/deletion", { prefix: toBase64(prefix), revision }, signal);
+    const { last, fullest, is_compacted } = await retrying(read, () => { }, signal);
+    if (!last) {
+        const advice = about.has_backup ? "enter a time before the deletion" : "start the console with --backup";
+        return is_compacted ? [quiet(`If these keys were deleted before the last compaction, ${advice}.`)] : [];
+    }
+    const link = (to, text) => element("a", { class: "button", href: address(to.revision) }, text);
+    return [
+        element("span", {}, `Revision ${number(last.revision + 1)} deleted ${counted(last.keys, "key")} with this prefix.`),
+        link(last, "Show the prefix before the deletion"),
+        ...(fullest
+            ? [link(fullest, `Show its ${number(fullest.keys)} keys at revision ${number(fullest.revision)}`)]
+            : []),
+    ];
+}
 export function undelete(prefix, revision, changed) {
     let shown = 0;
     const pages = async (path, report, signal) => {
-        const totals = { names: [], keys: 0, existing: 0, withoutLease: 0 };
+        const totals = { names: [], keys: 0, existing: 0, withoutLease: 0, tooLarge: 0 };
         let from = null;
         do {
             const page = await post(path, { prefix: toBase64(prefix), revision, shown, from }).catch((error) => {
@@ -19,11 +35,13 @@ export function undelete(prefix, revision, changed) {
             totals.keys += page.keys.length;
             totals.existing += page.existing;
             totals.withoutLease += page.without_lease;
+            totals.tooLarge += page.too_large;
             report(`${counted(totals.keys, "deleted key")} so far, ${number(page.left)} left to check…`);
         } while (from !== null && !signal.aborted);
         return { ...totals, isDone: from === null };
     };
     const preview = async (report, signal) => {
+        shown = 0;
         const { names, keys, existing, withoutLease } = await pages("/api/deleted", report, signal);
         const notes = [
             existing > 0 && `Existing keys, which are left unchanged: ${number(existing)}.`,
@@ -41,9 +59,11 @@ export function undelete(prefix, revision, changed) {
         ];
     };
     const act = async (report, signal) => {
-        const { keys, isDone } = await pages("/api/undelete", report, signal);
+        const { keys, tooLarge, isDone } = await pages("/api/undelete", report, signal);
         notify(`${counted(keys, "key")} restored${isDone ? "" : " before you stopped"}`);
         changed();
+        if (tooLarge > 0)
+            throw new Error(`Values that are too large for a transaction stay deleted: ${number(tooLarge)}.`);
     };
     const title = `Restore the deleted keys ${prefix === "" ? "in the whole store" : `under ${show(prefix)}`}?`;
     return confirmation({ title, action: "Restore", isRisky: false, preview, act });
