@@ -31,9 +31,13 @@ pub fn has_lock_word(key: &[u8]) -> bool {
     !key.starts_with(b"/registry/") && words.any(is_lock_word)
 }
 
-/// Whether a key has a lease, and is named like a lock or a lock queue entry, or has a value that is empty or looks
-/// like a binary UUID.
+/// Whether a key has a lease and is named like a single-key lock or a lock queue entry.
+pub(crate) fn is_named_like_lock(kv: &KeyValue) -> bool {
+    kv.lease != 0 && (lock_name(&kv.key, kv.lease).is_some() || has_lock_word(&kv.key))
+}
+
+/// Like `is_named_like_lock`, but also matches any leased key whose value is empty or looks like a binary UUID.
 pub fn may_be_lock(kv: &KeyValue) -> bool {
     let is_token = kv.value.is_empty() || (kv.value.len() == 16 && !kv.value.is_ascii());
-    kv.lease != 0 && (is_token || lock_name(&kv.key, kv.lease).is_some() || has_lock_word(&kv.key))
+    is_named_like_lock(kv) || (kv.lease != 0 && is_token)
 }

@@ -1,7 +1,7 @@
 //! Decides which differences may be written to a cluster. The default rules only create keys.
 
 use crate::compare::{Action, Difference};
-use crate::locks::may_be_lock;
+use crate::locks::{is_named_like_lock, may_be_lock};
 
 /// What may be written, besides the creation of keys that are no locks and whose lease, if any, still exists.
 #[derive(Debug, Clone, Copy, Default)]
@@ -10,6 +10,8 @@ pub struct Rules {
     pub deletes: bool,
     /// Whether keys that look like locks may be written.
     pub writes_locks: bool,
+    /// Whether a key is no lock if only its value looks like one. A service's key can have an empty value too.
+    pub trusts_names: bool,
     /// Whether a key of a running client may be deleted, or detached from its lease.
     pub removes_leased: bool,
     /// Whether a lease that has ended is granted again for its keys.
@@ -35,7 +37,8 @@ impl Rules {
     /// lease of the new state.
     pub fn skip(self, difference: &Difference, has_lease_ended: bool) -> Option<Skip> {
         let Difference { old, new } = difference;
-        let is_lock = old.iter().chain(new).any(may_be_lock);
+        let looks_like_lock = if self.trusts_names { is_named_like_lock } else { may_be_lock };
+        let is_lock = old.iter().chain(new).any(looks_like_lock);
         let [had_lease, has_lease] = [old, new].map(|kv| kv.iter().any(|kv| kv.lease != 0));
         match difference.action() {
             _ if is_lock && !self.writes_locks => Some(Skip::Lock),

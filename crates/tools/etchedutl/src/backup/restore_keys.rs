@@ -1,6 +1,7 @@
 //! `etchedutl backup restore --prefix` and `--only-key`: makes keys in a running cluster as they were at a revision.
 //!
-//! Unlike `keys restore`, it overwrites and deletes without further flags, and grants ended leases again.
+//! Unlike `keys restore`, it overwrites and deletes without further flags, grants ended leases again, and recognises
+//! locks only by their names.
 
 use std::cell::Cell;
 use std::env::temp_dir;
@@ -66,6 +67,7 @@ pub(super) fn run(
             overwrites: true,
             deletes: true,
             writes_locks,
+            trusts_names: true,
             removes_leased: true,
             grants_leases: true,
         },
@@ -142,6 +144,7 @@ impl Restore<'_> {
         let from = source.revision;
         let apply = self.args.get(&APPLY);
         match plan.counts.total() {
+            0 if plan.done > 0 => "nothing to restore: no previewed change remains".to_owned(),
             0 if !plan.skipped.is_empty() => {
                 format!("nothing to restore: only the skipped keys differ from revision {from}")
             }

@@ -98,6 +98,7 @@ impl<'a> Preview<'a> {
         let Self { plan, report, cluster, .. } = self;
         report.flush();
         let total = plan.counts.total();
+        report.progress("writing", 0, total);
         plan.apply(cluster, ttls, &mut |done| report.progress("writing", done, total)).await
     }
 }

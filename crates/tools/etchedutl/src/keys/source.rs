@@ -99,7 +99,7 @@ impl From<Error> for Failure {
             Error::Cluster(cause) if cause.needs_user() => format!("{error}: add --user"),
             Error::Compacted => format!("{error}; {USE_BACKUP}"),
             Error::Unconfirmed => format!(
-                "{error}, so this history may be incomplete; a slow cluster needs a longer --command-timeout"
+                "{error}, so this history may be incomplete; etcd's gRPC proxy never does, and a slow cluster needs a longer --command-timeout"
             ),
             _ => error.to_string(),
         })

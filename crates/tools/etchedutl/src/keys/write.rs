@@ -159,6 +159,7 @@ impl<'r> Request<'r> {
             overwrites: args.get(&OVERWRITE),
             deletes: args.get(&DELETE),
             writes_locks: args.get(&ALLOW_LOCK),
+            trusts_names: false,
             removes_leased: args.get(&INCLUDE_LEASED),
             grants_leases: args.get(&GRANT_LEASES),
         };
@@ -235,6 +236,10 @@ impl<'r> Request<'r> {
             ));
         }
         match plan.transactions {
+            // Other keys may have changed since the preview, so the cluster need not match.
+            0 if self.options.shown.is_some() => {
+                report.summary("nothing to write: no previewed change remains");
+            }
             0 if plan.skipped.is_empty() => {
                 report.summary(&format!("nothing to write: the cluster matches {name}"));
             }

@@ -153,7 +153,7 @@ impl<'a, I: Iterator<Item = char>> Reader<'a, I> {
                 }
             }
         }
-        if !matches!(self.next()?.0, Event::Scalar(text, ..) if text == "true") {
+        if !matches!(self.next()?.0, Event::Scalar(text, ..) if text.eq_ignore_ascii_case("true")) {
             return self.invalid(INCOMPLETE);
         }
         match (prefix, entries) {

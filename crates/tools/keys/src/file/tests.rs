@@ -149,6 +149,7 @@ fn typed_values_are_kept_as_text_and_keys_may_be_in_any_order() {
     let expected =
         [kv("/s/a", "1.50", 0), kv("/s/b", "yes", 0), kv("/s/c", "007", 0), kv("/s/d", "a b", 0)];
     assert_eq!(read(with_keys(lines)).unwrap(), expected);
+    assert_eq!(read(with_keys(lines).replace("true", "True")).unwrap(), expected);
 }
 
 #[test]
