@@ -221,14 +221,15 @@ func TestPrefixRestoreSkipsLockKeys(t *testing.T) {
 	})
 }
 
-func TestConsoleRestoresLargestValueFromEncryptedBackup(t *testing.T) {
+func TestConsoleRestoresFromEncryptedBackupOnlyWithAGuard(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
 	src, b := sourceOf(t, harness.Etched, "--max-request-bytes", "20000"), inFolder(t)
-	large := strings.Repeat("x", 19970)
+	large := strings.Repeat("x", 19000)
+	src.Put("/largest", strings.Repeat("x", 19968))
 	revision := src.Put("/large", large).Header.Revision
 	stop(t, b.started(t, src.Server.URL(), "--recipient", publicAgeKey))
-	src.Delete("/large")
+	deletePrefix(src, "/large")
 	compactPhysically(src, src.Put("other", "1").Header.Revision)
 	flags := []string{"console", "--write", "--endpoints", src.Server.URL(), "--backup", b.place}
 	toolFailsWith(t, "--identity", flags...)
@@ -256,6 +257,9 @@ func TestConsoleRestoresLargestValueFromEncryptedBackup(t *testing.T) {
 	require.Equal(t, http.StatusOK, post("/api/change", change))
 	require.Equal(t, large, storedValue(src, "/large"))
 	require.Equal(t, http.StatusConflict, post("/api/change", change))
+	change["key"] = []byte("/largest")
+	require.Equal(t, http.StatusUnprocessableEntity, post("/api/change", change))
+	require.Empty(t, storedValue(src, "/largest"))
 }
 
 func TestBackupEncryptsToPublicKeysAndIsCheckedWithoutIdentity(t *testing.T) {

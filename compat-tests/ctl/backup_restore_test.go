@@ -241,14 +241,15 @@ func TestARestoreOfKeysStopsAtAKeyThatWasChangedAfterItWasShown(t *testing.T) {
 		said := b.must(t, "restore", restore...)
 		require.Contains(t, said, "change a/007\n    -2\n    +1\n")
 		require.Contains(t, said, "delete a/new\n")
+		require.Contains(t, said, "2 to create, 149 to change, 1 to delete\nto delete: a/new\nThis takes 2 transactions, so it is not atomic.")
 		shown := said[strings.LastIndex(said, " ")+1 : len(said)-1]
 		from.Put("a/148", "3")
 		var complaint *exec.ExitError
 		_, err = b.command(append([]string{"restore", "--from", b.place, "--apply", "--shown", shown}, restore...)...).Output()
 		require.ErrorAs(t, err, &complaint)
 		require.Equal(t, fmt.Sprintf("Error: key \"a/148\" was changed after revision %s of the cluster: compare again; "+
-			"keys that were restored before this one: 128\n", shown), string(complaint.Stderr))
-		require.Contains(t, b.must(t, "restore", append(restore, "--apply")...), "restored 24 keys as they were at revision "+good)
+			"keys that were restored before this one: 0\n", shown), string(complaint.Stderr))
+		require.Contains(t, b.must(t, "restore", append(restore, "--apply")...), "restored 152 keys as they were at revision "+good)
 		require.Contains(t, b.must(t, "restore", restore...), "nothing to restore")
 		require.Equal(t, "nothing to restore: neither the cluster nor revision "+good+" has a key with this prefix\n",
 			b.must(t, "restore", "--revision", good, "--prefix", "/a/", "--endpoints", from.Server.URL()))
