@@ -3,10 +3,12 @@
 // CONTROL is a URL with the paths /stop and /start, which kill the member and start it again.
 
 import assert from "node:assert/strict";
-import { newPage, picture, prefixOf, routeOf, row, run, show, startConsole, store, value } from "./page.mjs";
+import { newPage, prefixOf, routeOf, row, run, show, startConsole, store, value } from "./page.mjs";
 import { base64, configMap } from "./store.mjs";
 
 const GONE = { state: "detached" };
+/** The time that a view waits before it reads again. Tests skip it by advancing the page's clock. */
+const PAUSE_MILLIS = 2000;
 
 const button = (page, name) => page.getByRole("button", { name, exact: true });
 const click = (page, name) => button(page, name).click();
@@ -29,7 +31,7 @@ async function enter(page, label, text) {
 /** Opens another page of the console. With `isFrozen`, its time passes only when the test advances its clock. */
 async function open(console, hash, { isFrozen = false } = {}) {
   const page = await newPage();
-  if (isFrozen) await page.clock.pauseAt(Date.now());
+  await (isFrozen ? page.clock.pauseAt(Date.now()) : page.clock.install());
   await page.goto(await console.next());
   await page.getByText("writable").waitFor();
   await show(page, hash);
@@ -55,7 +57,6 @@ const tests = {
     await page.clock.fastForward(5000);
     assert.equal(await rateOf(page, "Most written keys", "/load/busy", 5), "20.0");
     assert.equal(await rateOf(page, "Calls", "Put", 5), "20.0");
-    await picture(page, "rates");
     // A page takes no samples while it is hidden, and that time must not count.
     await page.clock.fastForward(60_000);
     await keys.getByText("Measuring…").waitFor();
@@ -79,7 +80,6 @@ const tests = {
     assert.equal(await rateOf(page, "Changes per second", "/live/", 2), "20.0");
     assert.equal(await events(page).filter({ hasText: "time unknown" }).count(), 100);
     assert.equal(await events(page).locator("time").count(), 40);
-    await picture(page, "live");
     await page.close();
   },
 
@@ -103,7 +103,6 @@ const tests = {
     await show(page, "#/keys");
     await enter(page, "Prefix", "/shop/");
     await page.getByText(`Revision ${deleted} deleted 3 keys with this prefix.`).waitFor();
-    await picture(page, "deleted");
     await page.getByRole("link", { name: "Show the prefix before the deletion" }).click();
     await row(page, "b/").waitFor();
     await click(page, "Restore deleted keys…");
@@ -156,7 +155,6 @@ const tests = {
       await question.waitFor(GONE);
     }
     await click(page, "Cancel");
-    await picture(page, "discard");
     await click(page, "Keep editing");
     assert.equal(await field.inputValue(), "typed");
     assert.equal(await mayLeave(), false);
@@ -180,9 +178,10 @@ const tests = {
     await page.getByRole("heading", { name: `Lease ${id}` }).waitFor();
     await enter(page, "Lease or lock", "deadbeef0001");
     await page.getByRole("table", { name: "Queue of deadbeef0001" }).getByText("holder").waitFor();
-    await picture(page, "lock");
     await click(page, "Revoke the lease…");
     await click(page, "Revoke");
+    await page.getByText("The lease was revoked").waitFor();
+    await page.clock.fastForward(PAUSE_MILLIS);
     await page.getByText("No lock has this name, and no lease has this ID.").waitFor();
     assert.equal(await store.get(`deadbeef0001/${id}`), undefined);
   },
@@ -215,14 +214,13 @@ const tests = {
       await show(search, searchOf("/restart/folder"));
       for (const part of [live, page.getByRole("dialog"), tree.locator(".side"), tree.locator(".detail"), search])
         await part.getByRole("alert").getByText("Cannot reach the cluster").waitFor();
-      await picture(tree, "outage");
     } finally {
       await control("start");
     }
 
+    for (const other of [page, live, ...others]) await other.clock.fastForward(PAUSE_MILLIS);
     await page.getByText("The cluster is available again.").waitFor();
     assert.equal(String(await store.get("/restart/key")), "second", "the console repeats no write by itself");
-    await picture(page, "recovered");
     await click(page, "Write");
     await page.getByText("changed 2 times").waitFor();
     await events(live).getByText("/restart/key").waitFor();
@@ -246,10 +244,17 @@ const tests = {
     await store.call("/v3/kv/compaction", { revision });
     await store.put("/gap/kept", "x");
     await click(page, "Continue");
+    await page.getByRole("alert").getByText("were compacted").waitFor();
+    await page.clock.fastForward(PAUSE_MILLIS);
+    await page.getByText("1 change so far").waitFor();
+    await page.clock.fastForward(PAUSE_MILLIS);
     await events(page).first().getByText("/gap/kept").waitFor();
     await events(page).last().getByText(`The events before revision ${revision} were compacted.`).waitFor();
   },
 };
 
 const console = await startConsole("--write");
-await run(tests, { page: await newPage(console.address), console });
+const page = await newPage();
+await page.clock.install();
+await page.goto(console.address);
+await run(tests, { page, console });

@@ -1,4 +1,4 @@
-// Command kinds writes the table by which the console decodes the objects that Kubernetes stores as protobuf.
+// Command kinds writes the table by which etched-keys decodes the objects that Kubernetes stores as protobuf.
 //
 // The table comes from the tags of Kubernetes's own Go types: the .proto files do not say which fields JSON leaves out
 // when they are empty, and which messages it writes without a name of their own. Lines of the table:
