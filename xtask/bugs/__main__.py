@@ -6,8 +6,8 @@ The bugs of `bugs.toml` are written into a copy of the repository, which is buil
 one of them on. A test that fails runs again without the bug, and must then pass.
 With `--members`, only the simulation of whole members is built, optimised, and only its tests look for the bugs.
 With `--gate`, only the tests and seeds of the gate are tried, and one finder is enough for a bug.
-The output is a table. `--check` only checks that the texts to be replaced are still there, and that the gate runs a
-finder of each bug.
+The output is a table. `--check` only checks that the texts to be replaced and the finders are still there, and that the
+gate runs a finder of each bug.
 """
 
 import json
@@ -129,6 +129,15 @@ def is_in_gate(finder: str) -> bool:
     return is_rust(finder) or command_of_gate(finder) is not None
 
 
+def missing_finders(bugs: list[dict[str, Any]]) -> list[str]:
+    """The finders that name no test."""
+    search = ["git", "grep", "--untracked", "-hoE", r"(func Test|fn )\w+", "--", "*.go", "*.rs"]
+    functions = subprocess.run(search, cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True).stdout
+    named = {finder for bug in bugs for finder in bug["finders"]} - {*SUITES, *SIMULATIONS}
+    patterns = {finder: f"fn {finder}\n" if is_rust(finder) else re.split("[ /]", finder)[0] for finder in named}
+    return sorted(finder for finder, pattern in patterns.items() if not re.search(pattern, functions))
+
+
 def failure(programs: Programs, finder: str, bug: str, seed: int | None) -> str | None:
     """Runs a finder once, and returns its output if it fails. Without a seed, it runs as in the gate."""
     environment = {**os.environ, "KNOWN_BUG": bug, "ETCHED_BIN": str(programs.server), "ETCHED_SHRINK": "0"}
@@ -172,6 +181,8 @@ def main() -> None:
     """Looks for the named bugs, or for all."""
     bugs = tomllib.loads((HERE / "bugs.toml").read_text(encoding="utf-8"))["bug"]
     if sys.argv[1:] == ["--check"]:
+        if missing := missing_finders(bugs):
+            sys.exit(f"these finders name no test: {', '.join(missing)}")
         if lost := [bug["name"] for bug in bugs if not any(map(is_in_gate, bug["finders"]))]:
             sys.exit(f"the gate runs no finder of these bugs: {', '.join(lost)}")
         print(f"{len(bugs)} known bugs fit into {len(with_bugs(bugs))} files")
