@@ -64,7 +64,7 @@ impl<'r> HistoryPrinter<'r> {
     }
 
     fn as_json(&self, Entry { kv, action, previous }: &Entry, when: When) -> String {
-        let new = Some(kv).filter(|_| *action != Action::Delete);
+        let new = (*action != Action::Delete).then_some(kv);
         let is_masked = new.is_some() && self.report.masks([previous.as_ref(), new]);
         let time = if let When::At(time) = when { Some(format_time(time)) } else { None };
         let line = json!({
