@@ -337,6 +337,7 @@ export class Tree {
   private line(row: Row, index: number): HTMLElement {
     const isFolder = row.kind === "folder";
     const isSelected = row.kind === "key" && row.key === this.selected;
+    const isRetrying = row.kind === "more" && row.error !== undefined;
     const classes = [row.kind, index === this.current && "current", isSelected && "selected"];
     const line = element(
       "div",
@@ -351,7 +352,7 @@ export class Tree {
         "aria-expanded": isFolder ? String(row.isOpen) : undefined,
         "aria-selected": String(isSelected),
       },
-      element("span", row.error ? { class: "label problem", role: "alert" } : { class: "label" }, row.label),
+      element("span", { class: row.error ? "label problem" : "label", role: isRetrying && "alert" }, row.label),
       isFolder && element("span", { class: "count" }, row.count === undefined ? "" : number(row.count)),
     );
     line.style.top = `${index * ROW_PIXELS}px`;

@@ -271,6 +271,7 @@ export class Tree {
     line(row, index) {
         const isFolder = row.kind === "folder";
         const isSelected = row.kind === "key" && row.key === this.selected;
+        const isRetrying = row.kind === "more" && row.error !== undefined;
         const classes = [row.kind, index === this.current && "current", isSelected && "selected"];
         const line = element("div", {
             id: `row-${index}`,
@@ -281,7 +282,7 @@ export class Tree {
             "aria-setsize": row.level.next === null ? Math.max(row.level.size, 1) : -1,
             "aria-expanded": isFolder ? String(row.isOpen) : undefined,
             "aria-selected": String(isSelected),
-        }, element("span", row.error ? { class: "label problem", role: "alert" } : { class: "label" }, row.label), isFolder && element("span", { class: "count" }, row.count === undefined ? "" : number(row.count)));
+        }, element("span", { class: row.error ? "label problem" : "label", role: isRetrying && "alert" }, row.label), isFolder && element("span", { class: "count" }, row.count === undefined ? "" : number(row.count)));
         line.style.top = `${index * ROW_PIXELS}px`;
         line.style.paddingInlineStart = `${row.level.depth * 16 + 26}px`;
         return line;
