@@ -22,6 +22,9 @@ const DESCRIPTORS: &str = "descriptors.binpb";
 /// This file only imports other files, for users who expect etcd's layout. Nothing is generated from it.
 const RPC: &str = "etcdserverpb/rpc.proto";
 
+/// The package of the services that etcd lacks.
+const OWN_PACKAGE: &str = "etchedpb";
+
 /// The output directories: one for messages and clients, and one for services.
 const DIRECTORIES: [&str; 2] =
     ["crates/support/proto/src/generated", "crates/serving/api/src/generated"];
@@ -55,6 +58,8 @@ fn generate(root: &Path) -> Result<(), String> {
         .compile_fds(with_readable_field_names(descriptors.clone()))
         .and_then(|()| generate_services(descriptors.clone(), services))
         .map_err(|error| format!("code generation: {error}"))?;
+    // The file describes only what etcd defines, because it serves to imitate etcd's decoders and its gateway.
+    descriptors.file.retain(|file| file.package() != OWN_PACKAGE);
     // Strip comments. They are not part of the interface, so editing one must not change the descriptor file.
     descriptors.file.iter_mut().for_each(|file| file.source_code_info = None);
     let path = out.join(DESCRIPTORS);

@@ -25,6 +25,8 @@ generated!(
     authpb,
     /// The client API and the payload of raft log entries.
     etcdserverpb,
+    /// etched's own services, which `etchedutl` calls.
+    etchedpb,
     /// Leases as they are stored.
     leasepb,
     /// Requests that change cluster-wide state, such as the cluster version.
@@ -47,6 +49,7 @@ pub mod as_go;
 pub mod json;
 pub mod keys;
 mod member_id;
+pub mod quotas;
 pub mod raw;
 pub mod schema;
 pub mod text;

@@ -46,7 +46,7 @@ pub use terminal::has_window;
 pub use unfinished::{
     Removal, Unfinished, Uninterrupted, catch_interrupt, remove_unfinished_on_signals,
 };
-pub use volume::{Blocks, size_text};
+pub use volume::{Blocks, binary_size_text, size_text};
 
 const MIB: usize = 1 << 20;
 /// The minimum memory limit from which budgets are computed. Lower limits are raised to this value, because the budgets

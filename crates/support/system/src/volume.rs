@@ -95,6 +95,14 @@ pub fn size_text(bytes: u64) -> String {
     format!("{value:.*} {unit}", usize::from(power > 0 && value < 10.0))
 }
 
+/// Formats a size in binary units, as quotas are usually given, with a fraction only below a hundred.
+pub fn binary_size_text(bytes: u64) -> String {
+    let exponent = bytes.max(1).ilog(1024).min(4);
+    let unit = ["B", "KiB", "MiB", "GiB", "TiB"][exponent as usize];
+    let value = bytes as f64 / 1024_u64.pow(exponent) as f64;
+    format!("{value:.*} {unit}", usize::from(exponent > 0 && value < 100.0))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
