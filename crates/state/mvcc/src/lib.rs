@@ -40,6 +40,7 @@ mod stream;
 #[cfg(test)]
 mod tests;
 mod txn;
+mod usage;
 mod write;
 
 pub use changes::Change;

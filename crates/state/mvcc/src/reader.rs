@@ -6,13 +6,14 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use etched_proto::etcdserverpb::{RangeRequest, TxnRequest};
+use etched_proto::etchedpb::{Size, UsageResponse};
 use etched_proto::raw::{RawRangeResponse, RawTxnResponse};
 use rustc_hash::FxHashSet;
 
 use crate::changes::{self, Change};
 use crate::error::Error;
 use crate::hash::{CurrentHash, KvHash};
-use crate::index::{KeyRange, Tree};
+use crate::index::{Entry, KeyRange, LATEST, Tree};
 use crate::index_encoder::IndexEncoder;
 use crate::kv::Kv;
 use crate::large::{LargeRange, RangeResult};
@@ -22,7 +23,7 @@ use crate::record::{Record, RecordsError, Revision};
 use crate::record_sizes::{self, RecordSize};
 use crate::shared::Core;
 use crate::stream::RangeStream;
-use crate::txn;
+use crate::{txn, usage};
 
 /// The size of a range, as computed from the index. Both fields are 0 for a response without keys.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -298,6 +299,31 @@ impl Reader {
     /// but building the index at startup needs the key of each record.
     pub fn key_bytes(&self) -> usize {
         self.core.shared.read().tree.key_bytes()
+    }
+
+    /// Lists the `limit` largest keys and prefixes below `prefix`. Also returns the current revision.
+    ///
+    /// # Errors
+    /// [`Error::Released`].
+    pub fn usage(&self, prefix: &[u8], limit: usize) -> Result<(UsageResponse, i64), Error> {
+        let snapshot = self.core.snapshot()?;
+        Ok((usage::list(&snapshot.tree, prefix, limit), snapshot.current))
+    }
+
+    /// The size of all keys with `prefix`. This takes logarithmic time.
+    pub fn prefix_size(&self, prefix: &[u8]) -> Size {
+        usage::total(&self.core.shared.read().tree, prefix)
+    }
+
+    /// The length of `key` and its value, or 0 if it does not exist.
+    pub fn current_bytes(&self, key: &[u8]) -> usize {
+        let entry = self.core.shared.read().tree.at(key, LATEST);
+        entry.map_or(0, |entry| key.len() + entry.value_bytes())
+    }
+
+    /// The revision of the current value of `key`, if it exists.
+    pub fn last_put(&self, key: &[u8]) -> Option<Revision> {
+        self.core.shared.read().tree.at(key, LATEST).map(Entry::revision)
     }
 
     /// Number of live keys in a range. `range_end` has the same meaning as in a request.

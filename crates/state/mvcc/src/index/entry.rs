@@ -59,6 +59,14 @@ impl Entry {
         self.tail & !LEASED
     }
 
+    /// The length of the value. The index does not know how long the ID of a lease is, so that field counts too.
+    pub(crate) fn value_bytes(self) -> usize {
+        // The field is a tag, the length as a varint, and the value.
+        let varint_len = |number: usize| prost::encoding::encoded_len_varint(number as u64);
+        let Some(framed) = (self.tail() as usize).checked_sub(1) else { return 0 };
+        framed.saturating_sub(varint_len(framed.saturating_sub(varint_len(framed))))
+    }
+
     pub(crate) fn has_lease(self) -> bool {
         self.tail & LEASED != 0
     }

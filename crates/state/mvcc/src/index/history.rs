@@ -33,12 +33,34 @@ impl Recent {
     }
 }
 
+/// The sealed changes of one key.
+#[derive(Debug, Clone)]
+struct Sealed {
+    slot: u16,
+    /// The bytes of the values of all these changes.
+    value_bytes: usize,
+    /// In ascending order. All their changes are older than the slot's recent ones.
+    chunks: Vec<Arc<[Entry]>>,
+}
+
+impl Sealed {
+    fn slot(&self) -> usize {
+        usize::from(self.slot)
+    }
+}
+
+/// Some older changes of one key.
+pub(super) struct Total {
+    pub(super) slot: usize,
+    pub(super) changes: usize,
+    pub(super) value_bytes: usize,
+}
+
 /// The older changes, ordered by slot (the position of the key in the leaf) and then by revision.
 #[derive(Debug, Clone, Default)]
 pub(super) struct OlderChanges {
     recent: Vec<Recent>,
-    /// Chunks in ascending order. All their changes are older than the slot's recent ones.
-    sealed: Vec<(u16, Vec<Arc<[Entry]>>)>,
+    sealed: Vec<Sealed>,
 }
 
 impl OlderChanges {
@@ -48,13 +70,18 @@ impl OlderChanges {
             || self.sealed_chunks(slot).is_some()
     }
 
-    /// Iterates over the slots that have older changes, each with a number of changes. A slot may appear more than
-    /// once, and its numbers then add up.
-    pub(super) fn counts(&self) -> impl Iterator<Item = (usize, usize)> {
-        let count = |chunks: &[Arc<[Entry]>]| chunks.iter().map(|chunk| chunk.len()).sum();
-        let sealed =
-            self.sealed.iter().map(move |(slot, chunks)| (usize::from(*slot), count(chunks)));
-        self.recent.iter().map(|recent| (recent.slot(), 1)).chain(sealed)
+    /// Iterates over the slots that have older changes. A slot may appear more than once, and its numbers then add up.
+    pub(super) fn totals(&self) -> impl Iterator<Item = Total> {
+        let recent = self.recent.iter().map(|recent| Total {
+            slot: recent.slot(),
+            changes: 1,
+            value_bytes: { recent.entry }.value_bytes(),
+        });
+        recent.chain(self.sealed.iter().map(|sealed| Total {
+            slot: sealed.slot(),
+            changes: sealed.chunks.iter().map(|chunk| chunk.len()).sum(),
+            value_bytes: sealed.value_bytes,
+        }))
     }
 
     /// Adds a change that is newer than all others of the slot.
@@ -77,7 +104,11 @@ impl OlderChanges {
             self.recent.extend(entries.iter().map(|&entry| Recent { slot, entry }));
         } else {
             let chunks = entries.chunks(CHUNK_MAX).map(Arc::from).collect();
-            self.sealed.push((slot_as_u16(slot), chunks));
+            self.sealed.push(Sealed {
+                slot: slot_as_u16(slot),
+                value_bytes: value_bytes(entries),
+                chunks,
+            });
         }
     }
 
@@ -119,8 +150,8 @@ impl OlderChanges {
     pub(super) fn insert_slot(&mut self, slot: usize) {
         let recent = self.recent.partition_point(|recent| recent.slot() < slot);
         self.recent[recent..].iter_mut().for_each(|recent| recent.slot += 1);
-        let sealed = self.sealed.partition_point(|(other, _)| usize::from(*other) < slot);
-        self.sealed[sealed..].iter_mut().for_each(|(other, _)| *other += 1);
+        let sealed = self.sealed.partition_point(|sealed| sealed.slot() < slot);
+        self.sealed[sealed..].iter_mut().for_each(|sealed| sealed.slot += 1);
     }
 
     /// Shifts slots to account for the removal of the key at `slot`, which must have no older changes.
@@ -131,19 +162,19 @@ impl OlderChanges {
         );
         let recent = self.recent.partition_point(|recent| recent.slot() <= slot);
         self.recent[recent..].iter_mut().for_each(|recent| recent.slot -= 1);
-        let sealed = self.sealed.partition_point(|(other, _)| usize::from(*other) <= slot);
-        self.sealed[sealed..].iter_mut().for_each(|(other, _)| *other -= 1);
+        let sealed = self.sealed.partition_point(|sealed| sealed.slot() <= slot);
+        self.sealed[sealed..].iter_mut().for_each(|sealed| sealed.slot -= 1);
     }
 
     /// Moves the changes of `slot` and all later slots to a new history, renumbering `slot` to 0.
     pub(super) fn split_off(&mut self, slot: usize) -> Self {
         let recent = self.recent.partition_point(|recent| recent.slot() < slot);
-        let sealed = self.sealed.partition_point(|(other, _)| usize::from(*other) < slot);
+        let sealed = self.sealed.partition_point(|sealed| sealed.slot() < slot);
         let mut right =
             Self { recent: self.recent.split_off(recent), sealed: self.sealed.split_off(sealed) };
         self.recent.shrink_to_fit();
         right.recent.iter_mut().for_each(|recent| recent.slot -= slot_as_u16(slot));
-        right.sealed.iter_mut().for_each(|(other, _)| *other -= slot_as_u16(slot));
+        right.sealed.iter_mut().for_each(|sealed| sealed.slot -= slot_as_u16(slot));
         right
     }
 
@@ -151,7 +182,8 @@ impl OlderChanges {
     pub(super) fn append(&mut self, right: &Self, slot: usize) {
         let moved = |other: u16| other + slot_as_u16(slot);
         self.recent.extend(right.recent.iter().map(|r| Recent { slot: moved(r.slot), ..*r }));
-        self.sealed.extend(right.sealed.iter().map(|(other, c)| (moved(*other), c.clone())));
+        self.sealed
+            .extend(right.sealed.iter().map(|s| Sealed { slot: moved(s.slot), ..s.clone() }));
     }
 
     /// Drops the slot's sealed changes below `cutoff`, oldest chunk first, until `budget` runs out. Returns whether all
@@ -163,12 +195,10 @@ impl OlderChanges {
         budget: &mut usize,
         dropped: &mut Vec<Revision>,
     ) -> bool {
-        let Ok(position) =
-            self.sealed.binary_search_by_key(&slot_as_u16(slot), |(other, _)| *other)
-        else {
+        let Ok(position) = self.sealed.binary_search_by_key(&slot, Sealed::slot) else {
             return true;
         };
-        let chunks = &mut self.sealed[position].1;
+        let Sealed { chunks, value_bytes: bytes, .. } = &mut self.sealed[position];
         let mut removed = 0;
         for chunk in chunks.iter_mut() {
             let below = chunk.partition_point(|entry| entry.revision() < cutoff);
@@ -176,6 +206,7 @@ impl OlderChanges {
                 break;
             }
             dropped.extend(chunk[..below].iter().map(|entry| entry.revision()));
+            *bytes -= value_bytes(&chunk[..below]);
             *budget = budget.saturating_sub(below);
             if below < chunk.len() {
                 *chunk = Arc::from(&chunk[below..]);
@@ -207,20 +238,21 @@ impl OlderChanges {
     }
 
     fn sealed_chunks(&self, slot: usize) -> Option<&[Arc<[Entry]>]> {
-        let position = self.sealed.binary_search_by_key(&slot, |(other, _)| usize::from(*other));
-        position.ok().map(|position| self.sealed[position].1.as_slice())
+        let position = self.sealed.binary_search_by_key(&slot, Sealed::slot);
+        position.ok().map(|position| self.sealed[position].chunks.as_slice())
     }
 
     fn seal(&mut self, slot: usize, run: Arc<[Entry]>) {
-        let key = slot_as_u16(slot);
-        let position = match self.sealed.binary_search_by_key(&key, |(other, _)| *other) {
+        let position = match self.sealed.binary_search_by_key(&slot, Sealed::slot) {
             Ok(position) => position,
             Err(position) => {
-                self.sealed.insert(position, (key, Vec::new()));
+                let empty = Sealed { slot: slot_as_u16(slot), value_bytes: 0, chunks: Vec::new() };
+                self.sealed.insert(position, empty);
                 position
             }
         };
-        let chunks = &mut self.sealed[position].1;
+        self.sealed[position].value_bytes += value_bytes(&run);
+        let chunks = &mut self.sealed[position].chunks;
         let newest = chunks.last().and_then(|chunk| chunk.last()).map(|entry| entry.revision());
         debug_assert!(newest < Some(run[0].revision()), "chunks are in order");
         chunks.push(run);
@@ -233,6 +265,10 @@ impl OlderChanges {
             chunks.push(merged);
         }
     }
+}
+
+pub(super) fn value_bytes(entries: &[Entry]) -> usize {
+    entries.iter().map(|entry| entry.value_bytes()).sum()
 }
 
 fn slot_as_u16(slot: usize) -> u16 {

@@ -5,7 +5,7 @@ use crate::record::Revision;
 
 use super::entries::EntryList;
 use super::entry::Entry;
-use super::history::OlderChanges;
+use super::history::{OlderChanges, Total, value_bytes};
 use super::keys::KeyList;
 
 /// Maximum number of keys in a leaf.
@@ -25,15 +25,53 @@ pub(super) struct SubtreeStats {
     pub(super) dirty: usize,
     /// The length of each key, multiplied by the number of its changes.
     pub(super) key_bytes: usize,
+    /// The lengths of the values of all changes.
+    value_bytes: usize,
+    /// The lengths of the keys that exist now, and of their values.
+    current_bytes: usize,
     /// No key was created or deleted after this revision. Pruning does not lower it.
     pub(super) liveness_changed_at: i64,
 }
 
+/// The space that some keys use, in bytes of uncompressed keys and values.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(crate) struct Usage {
+    /// Keys that exist now.
+    pub(crate) keys: usize,
+    pub(crate) current_bytes: usize,
+    /// Older changes and tombstones.
+    pub(crate) history_bytes: usize,
+}
+
+impl Usage {
+    pub(crate) fn add(&mut self, other: Self) {
+        self.keys += other.keys;
+        self.current_bytes += other.current_bytes;
+        self.history_bytes += other.history_bytes;
+    }
+
+    pub(crate) fn bytes(self) -> usize {
+        self.current_bytes + self.history_bytes
+    }
+}
+
+/// The current bytes of a key whose latest change is `latest`.
+fn current_bytes(key: &[u8], latest: Entry) -> usize {
+    if latest.is_live() { key.len() + latest.value_bytes() } else { 0 }
+}
+
 impl SubtreeStats {
+    pub(super) fn usage(self) -> Usage {
+        let history_bytes = self.key_bytes + self.value_bytes - self.current_bytes;
+        Usage { keys: self.live, current_bytes: self.current_bytes, history_bytes }
+    }
+
     pub(super) fn add(&mut self, other: Self) {
         self.live += other.live;
         self.dirty += other.dirty;
         self.key_bytes += other.key_bytes;
+        self.value_bytes += other.value_bytes;
+        self.current_bytes += other.current_bytes;
         self.liveness_changed_at = self.liveness_changed_at.max(other.liveness_changed_at);
     }
 
@@ -42,6 +80,8 @@ impl SubtreeStats {
         self.live -= other.live;
         self.dirty -= other.dirty;
         self.key_bytes -= other.key_bytes;
+        self.value_bytes -= other.value_bytes;
+        self.current_bytes -= other.current_bytes;
     }
 }
 
@@ -75,6 +115,8 @@ impl Leaf {
         self.sums.live += usize::from(latest.is_live());
         self.sums.dirty += usize::from(!older.is_empty() || !latest.is_live());
         self.sums.key_bytes += key.len() * changes.len();
+        self.sums.value_bytes += value_bytes(changes);
+        self.sums.current_bytes += current_bytes(key, latest);
         let changed_at = changes.iter().map(|entry| entry.liveness_changed_at()).max().unwrap_or(0);
         self.sums.liveness_changed_at = self.sums.liveness_changed_at.max(changed_at);
     }
@@ -105,7 +147,8 @@ impl Leaf {
         self.older.push(slot, before);
         self.sums.dirty += usize::from(was_clean);
         self.sums.live -= usize::from(before.is_live());
-        self.account_for(entry, before.is_live() != entry.is_live());
+        self.sums.current_bytes -= current_bytes(self.keys.get(slot), before);
+        self.account_for(slot, entry, before.is_live() != entry.is_live());
         before
     }
 
@@ -114,10 +157,12 @@ impl Leaf {
         self.latest.insert(slot, entry);
         self.older.insert_slot(slot);
         self.sums.dirty += usize::from(!entry.is_live());
-        self.account_for(entry, true);
+        self.account_for(slot, entry, true);
     }
 
-    fn account_for(&mut self, entry: Entry, changes_liveness: bool) {
+    fn account_for(&mut self, slot: usize, entry: Entry, changes_liveness: bool) {
+        self.sums.value_bytes += entry.value_bytes();
+        self.sums.current_bytes += current_bytes(self.keys.get(slot), entry);
         self.sums.live += usize::from(entry.is_live());
         if changes_liveness {
             self.sums.liveness_changed_at = self.sums.liveness_changed_at.max(entry.main());
@@ -217,19 +262,34 @@ impl Leaf {
     }
 
     fn recount(&self, liveness_changed_at: i64) -> SubtreeStats {
-        let live = self.latest.iter().filter(|entry| entry.is_live()).count();
+        let mut sums = SubtreeStats { liveness_changed_at, ..SubtreeStats::default() };
         let mut dirty: Vec<bool> = self.latest.iter().map(|entry| !entry.is_live()).collect();
-        let mut key_bytes = self.keys.byte_len();
-        for (slot, changes) in self.older.counts() {
+        for (slot, latest) in self.latest.iter().enumerate() {
+            sums.live += usize::from(latest.is_live());
+            sums.key_bytes += self.key(slot).len();
+            sums.value_bytes += latest.value_bytes();
+            sums.current_bytes += current_bytes(self.key(slot), latest);
+        }
+        for Total { slot, changes, value_bytes } in self.older.totals() {
             dirty[slot] = true;
-            key_bytes += self.key(slot).len() * changes;
+            sums.key_bytes += self.key(slot).len() * changes;
+            sums.value_bytes += value_bytes;
         }
-        SubtreeStats {
-            live,
-            dirty: dirty.into_iter().filter(|dirty| *dirty).count(),
-            key_bytes,
-            liveness_changed_at,
+        SubtreeStats { dirty: dirty.into_iter().filter(|dirty| *dirty).count(), ..sums }
+    }
+
+    /// The usage of each slot.
+    pub(super) fn usages(&self) -> Vec<Usage> {
+        let of_latest = |(slot, latest): (usize, Entry)| Usage {
+            keys: usize::from(latest.is_live()),
+            current_bytes: current_bytes(self.key(slot), latest),
+            history_bytes: if latest.is_live() { 0 } else { self.key(slot).len() },
+        };
+        let mut usages: Vec<Usage> = self.latest.iter().enumerate().map(of_latest).collect();
+        for Total { slot, changes, value_bytes } in self.older.totals() {
+            usages[slot].history_bytes += self.key(slot).len() * changes + value_bytes;
         }
+        usages
     }
 
     pub(super) fn len(&self) -> usize {

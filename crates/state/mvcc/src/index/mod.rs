@@ -10,8 +10,8 @@
 //! - A key's changes are in ascending order. The latest is in the leaf itself, and older ones are in the leaf's
 //!   history.
 //! - A child's `sums` summarize its subtree: the number of live keys, the number of keys with something to prune, the
-//!   size of the keys, and the latest revision that created or deleted a key. Counting keys at an old revision descends
-//!   only into subtrees in which a key has been created or deleted since.
+//!   sizes of keys and values, and the latest revision that created or deleted a key. Counting keys at an old revision
+//!   descends only into subtrees in which a key has been created or deleted since.
 //! - An inner node caches its counts at old revisions (see `counts`) until a key moves into or out of it. A repeated
 //!   count at such a revision visits only the two ends of the range.
 //! - Only the root can be empty. Small adjacent nodes are merged during pruning.
@@ -38,6 +38,7 @@ use crate::record::Revision;
 
 pub(crate) use build::{Builder, BuiltIndex};
 pub(crate) use entry::Entry;
+pub(crate) use leaf::Usage;
 pub use saved::SavedIndex;
 pub(crate) use saved::{LEASE_BYTES, encode_change};
 
@@ -134,6 +135,23 @@ impl Tree {
             KeyRange::One(key) => usize::from(self.at(key, main).is_some()),
             KeyRange::Range { .. } => self.root.count(keys.span(), main),
         }
+    }
+
+    /// The space that a range of keys uses. This takes logarithmic time.
+    pub(crate) fn usage(&self, keys: KeyRange<'_>) -> Usage {
+        let mut sum = Usage::default();
+        self.root.add_usage(keys.span(), &mut sum);
+        sum
+    }
+
+    /// Offers a range to `accept` in runs, in order, each with its first key, its last key and its usage. A run that
+    /// `accept` declines is offered again in smaller runs. It must accept a single key.
+    pub(crate) fn visit_usage<'a>(
+        &'a self,
+        keys: KeyRange<'_>,
+        mut accept: impl FnMut(&'a [u8], &'a [u8], Usage) -> bool,
+    ) {
+        self.root.visit_usage(keys.span(), &mut accept);
     }
 
     /// Calls `visit` for each of `keys` that exists at the main revision `main`, in order, until `visit` breaks.

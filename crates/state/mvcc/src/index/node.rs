@@ -9,7 +9,7 @@ use crate::record::Revision;
 use super::Entry;
 use super::counts::CountCache;
 use super::keys::{KeyList, grow};
-use super::leaf::{Leaf, SubtreeStats};
+use super::leaf::{Leaf, SubtreeStats, Usage};
 
 /// Maximum number of children of an inner node.
 pub(super) const CHILDREN_MAX: usize = limit(64, 6);
@@ -96,6 +96,53 @@ impl Child {
             match node {
                 Node::Leaf(leaf) => return leaf.key(0),
                 Node::Inner(inner) => node = &inner.children[0].node,
+            }
+        }
+    }
+
+    /// Returns the highest key in the subtree. Must not be called on an empty root.
+    fn last_key(&self) -> &[u8] {
+        match &*self.node {
+            Node::Leaf(leaf) => leaf.key(leaf.len() - 1),
+            Node::Inner(inner) => inner.children[inner.children.len() - 1].last_key(),
+        }
+    }
+
+    /// Adds the usage of the keys of the span to `sum`.
+    pub(super) fn add_usage(&self, span: Span<'_>, sum: &mut Usage) {
+        match &*self.node {
+            _ if span.is_unbounded() => sum.add(self.sums.usage()),
+            Node::Leaf(leaf) => {
+                let slots = leaf.slots(span.from, span.until);
+                leaf.usages()[slots].iter().for_each(|usage| sum.add(*usage));
+            }
+            Node::Inner(inner) => {
+                inner.children_in(span).for_each(|(child, span)| child.add_usage(span, sum));
+            }
+        }
+    }
+
+    /// See [`Tree::visit_usage`](super::Tree::visit_usage).
+    pub(super) fn visit_usage<'a>(
+        &'a self,
+        span: Span<'_>,
+        accept: &mut impl FnMut(&'a [u8], &'a [u8], Usage) -> bool,
+    ) {
+        match &*self.node {
+            Node::Leaf(leaf) => {
+                let usages = leaf.usages();
+                for slot in leaf.slots(span.from, span.until) {
+                    accept(leaf.key(slot), leaf.key(slot), usages[slot]);
+                }
+            }
+            Node::Inner(inner) => {
+                for (child, span) in inner.children_in(span) {
+                    let is_accepted = span.is_unbounded()
+                        && accept(child.first_key(), child.last_key(), child.sums.usage());
+                    if !is_accepted {
+                        child.visit_usage(span, accept);
+                    }
+                }
             }
         }
     }
