@@ -399,6 +399,72 @@ sh cluster/manage.sh restart
 	})
 }
 
+// The archive has the files and scripts of 0.1.4 for `cluster init n1=10.0.0.1 --days 30000`. Its keys serve only here.
+func TestOlderClusterDirGetsSharedSettingsAndAddRefusesHarmfulOnes(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	WithNames(t, func(*Names) {
+		runAdminScript(t, Etched, `
+tar --no-same-owner -xzf ${SAMPLE%/*}/../compat-tests/clusters/testdata/cluster-0.1.4.tar.gz
+sh cluster/manage.sh start
+. cluster/admin/etcdctl.env
+ssh n1 'echo ETCD_MAX_TXN_OPS=200 >>/etc/etched.env'
+. @{Settings for all members}
+etchedutl status -w json | grep '"quotaBytes":17179869184'
+ssh n4 sed -i s/=8589934592/=4000000/ /etc/etched.env
+refuses 'would harm' sh @{Add a member}
+grep 'quota-backend-bytes is 4000000 at n4, but 17179869184 at n1' said
+grep 'max-txn-ops is 128 at n4, but 200 at n1' said
+test "$(etcdctl member list | grep -c .)" = 1
+test ! -e cluster/members/n4 -a ! -e $MACHINES/n4/etc/etched
+ssh n4 sed -i s/=4000000/=8589934592/ /etc/etched.env
+echo ETCD_MAX_TXN_OPS=200 >>cluster/settings.env
+sh @{Add a member} >said 2>&1
+test "$(grep -c 'serving.* / 16.0 GiB' said)" = 2
+if grep -E 'Warning:|settings-differ' said; then false; fi
+`)
+	})
+}
+
+// No server runs here. The stand-in for systemctl sources the settings, so "value" does too.
+func TestSharedSettingsOverridePackagedLinesButNotEdits(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	WithNames(t, func(*Names) {
+		runAdminScript(t, Etched, `
+value() { (. $MACHINES/n1/etc/etched.env; eval "echo \"\$ETCD_$1\""); }
+distribute() { etchedutl cluster update; ssh n1 sh -s ${1:-} <cluster/members/n1/install.sh 2>said; }
+etchedutl cluster init n1=10.0.0.1
+distribute
+cp $MACHINES/n1/etc/etched.env first
+printf '\357\273\277ETCD_QUOTA_BACKEND_BYTES="9" # small\r\nETCD_AUTO_COMPACTION_RETENTION=1h\r\n' >cluster/settings.env
+echo 'ETCD_LOG_OUTPUTS=/a;touch ran $(touch ran)' >>cluster/settings.env
+for mode in settings '' settings; do
+  distribute $mode
+  test "$(value QUOTA_BACKEND_BYTES) $(value AUTO_COMPACTION_RETENTION) $(value LOG_OUTPUTS)" = '9 1h /a;touch ran $(touch ran)'
+  test ! -s said -a ! -e ran -a ! -e $MACHINES/n1/ran
+done
+mv cluster/settings.env kept
+distribute
+cmp first $MACHINES/n1/etc/etched.env
+mv kept cluster/settings.env
+ssh n1 'sed -i s/=8h/=2h/ /etc/etched.env; echo ETCD_QUOTA_BACKEND_BYTES=8589934592 >>/etc/etched.env'
+distribute
+test "$(value QUOTA_BACKEND_BYTES) $(value AUTO_COMPACTION_RETENTION)" = '8589934592 2h'
+test "$(grep -c 'has its own' said)" = 2
+cp $MACHINES/n1/etc/etched.env last
+echo ETCD_MAX_TXN_OPS=many >>cluster/settings.env
+fails 'settings.env: line 4: invalid value' sh cluster/manage.sh install
+echo ETCD_HEARTBEAT_INTERVAL=200 >cluster/settings.env
+ssh n1 'echo ETCD_ELECTION_TIMEOUT=500 | tee -a /etc/etched.env' >>last
+for procedure in install restart start; do fails 'the settings of n1: .*election-timeout' sh cluster/manage.sh $procedure; done
+cmp last $MACHINES/n1/etc/etched.env
+ssh n1 "sed -i '/^# END settings.env/d' /etc/etched.env"
+fails 'no line # END' ssh n1 sh <cluster/members/n1/install.sh
+`)
+	})
+}
+
 func TestAddingTLSFailsIfServerListensOnOtherAddress(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()

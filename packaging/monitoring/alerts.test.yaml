@@ -228,6 +228,22 @@ tests:
           - {labels: '{alertname="EtcdSpaceFillsUp"}', value: 1}
           - {labels: '{alertname="EtcdSpaceLow"}', value: 1}
 
+  - name: one of two prefixes reaches 80% of its quota
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etched", instance="a"}', values: 1x60}
+      - {series: 'etched_prefix_quota_bytes{job="etched", instance="a", prefix="/a/"}', values: 100x60}
+      - {series: 'etched_prefix_quota_bytes{job="etched", instance="b", prefix="/a/"}', values: 100x60}
+      - {series: 'etched_prefix_quota_bytes{job="etched", instance="a", prefix="/b/"}', values: 1000x60}
+      - {series: 'etched_prefix_quota_used_bytes{job="etched", instance="a", prefix="/a/"}', values: 79x30 80x30}
+      - {series: 'etched_prefix_quota_used_bytes{job="etched", instance="b", prefix="/a/"}', values: 79x30 80x30}
+      - {series: 'etched_prefix_quota_used_bytes{job="etched", instance="a", prefix="/b/"}', values: 500x60}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 35m, exp_samples: []}
+      - expr: count by (alertname, prefix) (ALERTS{alertstate="firing"})
+        eval_time: 50m
+        exp_samples: [{labels: '{alertname="EtcdPrefixQuotaLow", prefix="/a/"}', value: 1}]
+
   - name: the disk is nearly full
     interval: 1m
     input_series:

@@ -180,6 +180,19 @@ groups:
             raise the quota.
           runbook: docs/TROUBLESHOOTING.md#nospace
 
+      # All members report the same figures, so there is one alert for each prefix.
+      - alert: EtcdPrefixQuotaLow
+        expr: >-
+          max by (cluster, namespace, job, prefix) (etched_prefix_quota_used_bytes / etched_prefix_quota_bytes) >= 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The prefix {{ $labels.prefix }} has reached {{ $value | humanizePercentage }} of its quota.
+          description: >-
+            At 100%, writes to this prefix are rejected. Find its largest keys with etchedutl du, and delete keys and
+            compact, or raise the limit with etchedutl quota set.
+          runbook: docs/TEAMS.md#limit-a-prefix
+
       - alert: EtcdSpaceFillsUp
         expr: >-
           (predict_linear(etched_quota_used_bytes[1h], 4 * 3600) or predict_linear(etcd_mvcc_db_total_size_in_use_in_bytes[1h], 4 * 3600))

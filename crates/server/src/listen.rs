@@ -429,6 +429,12 @@ where
         Accepted::Plain(stream) => serve_connection(frontend, connection, stream, S::as_fd).await,
         Accepted::Secure(mut client) => {
             client.stream.get_mut().0.enable();
+            let chain = client.stream.get_ref().1.peer_certificates().unwrap_or_default();
+            if !connection.is_peer()
+                && let Some(certificate) = tls.tls().keep_presented(chain)
+            {
+                connection.set_certificate(&frontend, certificate);
+            }
             let connection = connection.with_tls(client.common_name);
             let serving = Box::pin(serve_connection(frontend, connection, client.stream, |tls| {
                 tls.get_ref().0.get_ref().as_fd()

@@ -9,8 +9,9 @@ use crate::tools::{self, wrap};
 const LAST_RELEASE: &str = "a3950096565c";
 
 /// The packages that the server does not need. The default set does not compile them or their libraries.
-const TOOL_PACKAGES: [&str; 7] = [
+const TOOL_PACKAGES: [&str; 8] = [
     "etchedutl",
+    "etched-activity",
     "etched-backup",
     "etched-console",
     "etched-keys",

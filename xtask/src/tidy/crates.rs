@@ -163,6 +163,11 @@ const RULES: [CrateRule; 44] = [
         must_not_reach: &[],
     },
     CrateRule {
+        name: "etched-activity",
+        may_use: &["etched-proto", "etched-client"],
+        must_not_reach: &["raft", "redb"],
+    },
+    CrateRule {
         name: "etched-console",
         may_use: &[
             "etched-status",
@@ -205,6 +210,7 @@ const RULES: [CrateRule; 44] = [
     CrateRule {
         name: "etched-api",
         may_use: &[
+            "etched-tls",
             "etched-audit",
             "etched-system",
             "etched-failpoints",
@@ -331,6 +337,8 @@ const RULES: [CrateRule; 44] = [
     CrateRule {
         name: "etchedutl",
         may_use: &[
+            "etched-activity",
+            "etched-proto",
             "etched-bolt",
             "etched-client",
             "etched-datadir",

@@ -113,14 +113,12 @@ impl Apply {
     /// Applies normal entries (not membership changes) and responds to their clients.
     ///
     /// A batch ends after [`BATCH_TIME`] and before an expensive entry, so that slow entries do not delay earlier ones.
-    /// No new batch starts once `should_stop` returns true. `is_clustered` is false for a single member.
+    /// No new batch starts once `should_stop` returns true.
     pub(crate) fn apply(
         &mut self,
         entries: &[Entry],
-        is_clustered: bool,
         should_stop: impl Fn() -> bool,
     ) -> Result<(), Fatal> {
-        self.member.timings.committed(is_clustered);
         let mut batch_deadline = clock::now() + BATCH_TIME;
         let bytes_max = BATCH_BYTES_MAX.min(self.member.store.flush.step_capacity_bytes());
         for (position, entry) in entries.iter().enumerate() {
@@ -250,6 +248,7 @@ impl Apply {
         }
         member.store.file_sizes.add(&batch.commit);
         member.store.file_sizes.set_key_bytes(member.reader.key_bytes());
+        member.quotas.on_applied(batch.record_bytes);
         self.quota_exceeded = member.space.exceeds_quota(0);
         let bytes = std::mem::take(&mut self.batch_bytes);
         if bytes > 0 {
@@ -460,7 +459,7 @@ impl Apply {
         match notice {
             Notice::AlarmRaised { member_id, kind } => {
                 metrics.count_alarm(*member_id, *kind, 1.0);
-                report::alarm(*member_id, *kind);
+                report::alarm(&self.member.reader, *member_id, *kind);
                 if *kind == AlarmType::Nospace as i32 {
                     self.member.raft.status.nospace_proposed.store(false, Ordering::Release);
                     self.member.raft.alarm_raised.notify_waiters();

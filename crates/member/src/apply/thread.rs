@@ -176,7 +176,7 @@ impl Queue {
             };
             let batch;
             (batch, rest) = rest.split_at(rest.iter().take_while(fits).count());
-            apply.apply(batch, true, should_stop)?;
+            apply.apply(batch, should_stop)?;
             if rest.is_empty() || should_stop() {
                 break;
             }

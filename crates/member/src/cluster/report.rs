@@ -6,7 +6,10 @@
 use etched_cluster::conf_change::Change;
 use etched_cluster::member::Member;
 use etched_cluster::version::Version;
+use etched_mvcc::Reader;
 use etched_proto::etcdserverpb::AlarmType;
+use etched_proto::keys;
+use etched_system::binary_size_text;
 use tracing::dispatcher::{self, Dispatch};
 
 use crate::state::cluster::SharedCluster;
@@ -29,7 +32,7 @@ pub(crate) fn without_logging<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// Logs the members, the cluster version and the active alarms at the end of a replay.
-pub(crate) fn state(identity: &Identity, cluster: &SharedCluster) {
+pub(crate) fn state(identity: &Identity, cluster: &SharedCluster, reader: &Reader) {
     let cluster = cluster.read();
     let (cluster_id, local_id) = ids(identity);
     for member in cluster.members.values() {
@@ -46,7 +49,7 @@ pub(crate) fn state(identity: &Identity, cluster: &SharedCluster) {
         tracing::info!("cluster-version" = version.short(), "set cluster version from store");
     }
     for (member, kind) in &cluster.alarms {
-        alarm(*member, *kind);
+        alarm(reader, *member, *kind);
     }
 }
 
@@ -110,12 +113,13 @@ pub(crate) fn version(identity: &Identity, old_version: Option<&str>, new_versio
 }
 
 /// Logs that an alarm was raised, with advice for the operator. etcd has no equivalent message.
-pub(crate) fn alarm(member: u64, kind: i32) {
+pub(crate) fn alarm(reader: &Reader, member: u64, kind: i32) {
     let member = format!("{member:x}");
     match AlarmType::try_from(kind) {
         Ok(AlarmType::Nospace) => tracing::warn!(
             alarm = "NOSPACE",
             "member-id" = member,
+            largest = largest(reader),
             "what-to-do" = NOSPACE_ADVICE,
             "alarm NOSPACE: database space exceeded; writes are refused"
         ),
@@ -126,6 +130,17 @@ pub(crate) fn alarm(member: u64, kind: i32) {
             "alarm CORRUPT: members hold different data; requests are refused"
         ),
         _ => tracing::warn!(alarm = kind, "member-id" = member, "an unknown alarm is raised"),
+    }
+}
+
+/// Names the largest prefix, and the prefix or key that holds most of it.
+fn largest(reader: &Reader) -> Option<String> {
+    let (usage, _) = reader.usage(b"", 1).ok()?;
+    let describe = |size| keys::describe(size, binary_size_text);
+    match &usage.largest[..] {
+        [] => None,
+        [only] => Some(describe(only)),
+        [outer, .., inner] => Some(format!("{}; in it {}", describe(outer), describe(inner))),
     }
 }
 

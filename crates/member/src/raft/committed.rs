@@ -62,7 +62,10 @@ impl<D: Disk> RaftThread<D> {
 
     fn apply_requests(&self, entries: Vec<Entry>) -> Result<(), Fatal> {
         if self.starting || self.node.syncs_inline() {
-            return self.apply.drain()?.apply.apply(&entries, false, || false);
+            return self.apply.drain()?.apply.apply(&entries, || false);
+        }
+        if let Some(last) = entries.last() {
+            self.member.timings.committed(last.index);
         }
         self.apply.push(Job::Entries(entries));
         Ok(())

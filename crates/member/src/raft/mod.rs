@@ -193,7 +193,7 @@ impl<D: Disk> RaftThread<D> {
         self.starting = true;
         self.advance(clock::now())?;
         if self.member.raft.replayed > 0 {
-            report::state(&self.member.identity, &self.member.cluster);
+            report::state(&self.member.identity, &self.member.cluster, &self.member.reader);
         }
         // The replay may have taken a long time, so start the ticks only now.
         self.next_tick = clock::now();

@@ -12,9 +12,11 @@
 //! thread-local variable. Requests therefore carry no tracing state, and an untraced request costs only one
 //! thread-local lookup.
 //!
-//! This module does not send spans: the processor of the tracer provider does.
+//! This module does not send spans: the processor of the tracer provider does. [`steps`] divides the time of any request
+//! in a similar way, for the log.
 
 mod operations;
+pub mod steps;
 mod timings;
 
 use std::cell::RefCell;
@@ -40,6 +42,8 @@ use parking_lot::Mutex;
 use pin_project_lite::pin_project;
 
 use operations::Operation;
+use steps::Wait;
+pub use timings::Stages;
 pub(crate) use timings::Timings;
 
 /// The instrumentation scope names. They match etcd's, because collector rules select spans by scope.
@@ -166,12 +170,6 @@ struct Proposal {
     timings: Arc<Timings>,
 }
 
-impl Drop for Proposal {
-    fn drop(&mut self) {
-        self.timings.untrack(self.id);
-    }
-}
-
 impl Call {
     /// Runs `work` as part of this call.
     pub fn scope<T>(&self, work: impl FnOnce() -> T) -> T {
@@ -254,11 +252,13 @@ pub fn read_only_txn(request: &pb::TxnRequest) {
 
 /// Records that a linearizable read starts to wait for the read index. [`read_index_done`] ends the wait.
 pub(crate) fn read_index() {
+    Wait::Quorum.begin();
     with_current(|spans| spans.read_index_since = Some(Instant::now()));
 }
 
 /// Ends the wait that [`read_index`] started.
 pub(crate) fn read_index_done() {
+    Wait::end();
     with_current(|spans| {
         if let Some(began) = spans.read_index_since.take() {
             spans.add_children([("read index", began, Instant::now())]);
@@ -301,11 +301,11 @@ pub(crate) fn proposing(kind: RequestKind, body: &[u8]) {
     });
 }
 
-/// Records that the request's entry is being sent to the raft thread.
-pub(crate) fn proposed(id: u64, timings: &Arc<Timings>) {
+/// Records that the request's entry is being sent to the raft thread. Its proposal began at `started`.
+pub(crate) fn proposed(id: u64, started: Instant, timings: &Arc<Timings>) {
+    steps::proposed(id, started);
     with_current(|spans| {
         spans.current().add_event("Send raft proposal", Vec::new());
-        timings.track(id);
         let timings = Arc::clone(timings);
         spans.proposal = Some(Proposal { id, sent: Instant::now(), timings });
     });
@@ -354,7 +354,7 @@ impl Spans {
     /// Adds a child span to the current operation for each stage of the proposal.
     fn add_stages(&mut self) {
         let Some(proposal) = self.proposal.take() else { return };
-        let Some(stages) = proposal.timings.untrack(proposal.id) else { return };
+        let Some(stages) = proposal.timings.stages(proposal.id) else { return };
         self.add_children(stages.since(proposal.sent));
     }
 

@@ -1,125 +1,148 @@
-//! Records when a traced proposal passes each stage in the raft thread and the WAL.
+//! Records when each recent proposal of this member passed the raft thread, the WAL, the quorum and apply.
 //!
-//! A network thread registers the proposals of its traced calls by id. The raft thread and the log thread record times
-//! only while a proposal is registered.
+//! Nobody knows beforehand which request will be slow, so the times of all proposals are recorded, in tables that are
+//! allocated once. The clock is read once per batch. Only a traced or slow request looks its times up.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etched_wal::IoTimes;
 use parking_lot::Mutex;
-use rustc_hash::FxHashMap;
 
-/// Maximum number of WAL writes remembered until their entries are applied. If more are in flight, the oldest proposals
-/// get no WAL spans.
-const WRITES_MAX: usize = 1024;
+/// Number of proposals whose times are kept. If more are in flight, the oldest have no stages.
+const PROPOSALS_MAX: usize = 4096;
+/// Number of WAL writes, and of commits, that are kept. A proposal that waits longer for apply lacks that stage.
+const BATCHES_MAX: usize = 512;
 
-/// The times of all traced proposals.
-#[derive(Debug, Default)]
-pub(crate) struct Timings {
-    tracked: AtomicUsize,
-    state: Mutex<State>,
-}
+/// The times of the recent proposals.
+#[derive(Debug)]
+pub(crate) struct Timings(Mutex<State>);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct State {
-    proposals: FxHashMap<u64, Stages>,
-    /// The most recent WAL writes, each with the index of its last entry.
-    writes: VecDeque<(u64, LogWrite)>,
-    /// The commit time of the entries that are being applied. `None` for a single member.
-    committed: Option<Instant>,
+    /// Indexed by the low bits of the request id, which come from a counter.
+    proposals: Box<[Option<Proposal>]>,
+    writes: Batches<LogWrite>,
+    /// Empty for a single member.
+    commits: Batches<Instant>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct LogWrite {
-    began: Instant,
-    written: Instant,
-    synced: Instant,
+struct Proposal {
+    id: u64,
+    taken: Instant,
+    /// The index of its entry, and when applying it began and ended.
+    applied: Option<(u64, Instant, Instant)>,
+}
+
+/// The most recent batches of entries, each with the index of its last entry.
+#[derive(Debug)]
+struct Batches<T>(VecDeque<(u64, T)>);
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct LogWrite {
+    pub(super) began: Instant,
+    pub(super) written: Instant,
+    pub(super) synced: Instant,
 }
 
 /// The times of one proposal.
-#[derive(Debug, Default)]
-pub(super) struct Stages {
+#[derive(Debug)]
+pub struct Stages {
     /// When the raft thread dequeued the proposal.
-    taken: Option<Instant>,
-    log: Option<LogWrite>,
-    committed: Option<Instant>,
-    applied: Option<(Instant, Instant)>,
+    pub(super) taken: Instant,
+    /// The WAL write before its own, which it may have had to wait for.
+    pub(super) earlier_log: Option<LogWrite>,
+    pub(super) log: Option<LogWrite>,
+    /// `None` for a single member.
+    pub(super) committed: Option<Instant>,
+    pub(super) applied: Option<(Instant, Instant)>,
+}
+
+impl Default for Timings {
+    fn default() -> Self {
+        let proposals = vec![None; PROPOSALS_MAX].into();
+        Self(Mutex::new(State { proposals, writes: Batches::new(), commits: Batches::new() }))
+    }
 }
 
 impl Timings {
-    pub(super) fn track(&self, id: u64) {
-        self.tracked.fetch_add(1, Ordering::Relaxed);
-        self.state.lock().proposals.insert(id, Stages::default());
-    }
-
-    /// Stops tracking a proposal and returns its times.
-    pub(super) fn untrack(&self, id: u64) -> Option<Stages> {
-        let mut state = self.state.lock();
-        let stages = state.proposals.remove(&id)?;
-        self.tracked.fetch_sub(1, Ordering::Relaxed);
-        if state.proposals.is_empty() {
-            state.writes.clear();
-        }
-        Some(stages)
-    }
-
-    /// Returns whether no proposal is tracked. Tracking starts before a proposal enters the raft thread's inbox.
-    fn is_idle(&self) -> bool {
-        self.tracked.load(Ordering::Relaxed) == 0
-    }
-
     /// Records that the raft thread has dequeued `proposals`.
     pub(crate) fn taken(&self, proposals: &[(u64, Bytes)]) {
-        if self.is_idle() {
-            return;
-        }
-        let now = Instant::now();
-        let mut state = self.state.lock();
-        for (id, _) in proposals {
-            if let Some(stages) = state.proposals.get_mut(id) {
-                stages.taken = Some(now);
-            }
+        let taken = Instant::now();
+        let mut state = self.0.lock();
+        for &(id, _) in proposals {
+            state.proposals[position(id)] = Some(Proposal { id, taken, applied: None });
         }
     }
 
     /// Records a WAL write up to `last_index` that has just completed. `times` holds the durations of its writes and
     /// fsyncs.
     pub(crate) fn logged(&self, last_index: u64, times: &IoTimes) {
-        if self.is_idle() || times.writes.is_empty() {
+        if times.writes.is_empty() {
             return;
         }
         let synced = Instant::now();
         let written = synced - times.syncs.iter().sum::<Duration>();
         let began = written - times.writes.iter().sum::<Duration>();
-        let mut state = self.state.lock();
-        if state.writes.len() == WRITES_MAX {
-            state.writes.pop_front();
-        }
-        state.writes.push_back((last_index, LogWrite { began, written, synced }));
+        self.0.lock().writes.push(last_index, LogWrite { began, written, synced });
     }
 
-    /// Records the current time as the commit time of the next entries to be applied. `is_clustered` is false for a
-    /// single member.
-    pub(crate) fn committed(&self, is_clustered: bool) {
-        if !self.is_idle() {
-            self.state.lock().committed = is_clustered.then(Instant::now);
-        }
+    /// Records that the entries up to `last_index` are committed in a cluster, and now wait for the apply thread.
+    pub(crate) fn committed(&self, last_index: u64) {
+        self.0.lock().commits.push(last_index, Instant::now());
     }
 
     /// Records that applying the entry at `index` started at `began` and lasted for `took`.
     pub(crate) fn applied(&self, id: u64, index: u64, began: Instant, took: Duration) {
-        if self.is_idle() {
-            return;
+        let mut state = self.0.lock();
+        if let Some(proposal) = state.proposals[position(id)].as_mut().filter(|own| own.id == id) {
+            proposal.applied = Some((index, began, began + took));
         }
-        let mut state = self.state.lock();
-        let State { proposals, writes, committed } = &mut *state;
-        let Some(stages) = proposals.get_mut(&id) else { return };
-        stages.log = writes.iter().find(|(last, _)| *last >= index).map(|(_, write)| *write);
-        stages.committed = *committed;
-        stages.applied = Some((began, began + took));
+    }
+
+    /// Returns the times of a proposal, unless it has not reached the raft thread or has been forgotten.
+    pub(crate) fn stages(&self, id: u64) -> Option<Stages> {
+        let state = self.0.lock();
+        let Proposal { taken, applied, .. } =
+            state.proposals[position(id)].filter(|proposal| proposal.id == id)?;
+        let index = applied.map(|(index, ..)| index);
+        let write = index.and_then(|index| state.writes.position(index));
+        let commit = index.and_then(|index| state.commits.position(index));
+        Some(Stages {
+            taken,
+            earlier_log: write.and_then(|at| at.checked_sub(1)).map(|at| state.writes.0[at].1),
+            log: write.map(|at| state.writes.0[at].1),
+            committed: commit.map(|at| state.commits.0[at].1),
+            applied: applied.map(|(_, began, ended)| (began, ended)),
+        })
+    }
+}
+
+const fn position(id: u64) -> usize {
+    (id % PROPOSALS_MAX as u64) as usize
+}
+
+impl<T> Batches<T> {
+    fn new() -> Self {
+        Self(VecDeque::with_capacity(BATCHES_MAX))
+    }
+
+    fn push(&mut self, last_index: u64, batch: T) {
+        if self.0.len() == BATCHES_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back((last_index, batch));
+    }
+
+    /// Finds the batch with the entry at `index`. The search runs backwards, because a new leader may have replaced an
+    /// earlier entry with that index.
+    fn position(&self, index: u64) -> Option<usize> {
+        match self.0.iter().rposition(|(last, _)| *last < index) {
+            Some(before) => Some(before + 1).filter(|at| *at < self.0.len()),
+            None => (1..BATCHES_MAX).contains(&self.0.len()).then_some(0),
+        }
     }
 }
 
@@ -130,10 +153,10 @@ impl Stages {
         sent: Instant,
     ) -> impl Iterator<Item = (&'static str, Instant, Instant)> {
         [
-            self.taken.map(|taken| ("queue", sent, taken)),
+            Some(("queue", sent, self.taken)),
             self.log.map(|log| ("log write", log.began, log.written)),
             self.log.map(|log| ("fdatasync", log.written, log.synced)),
-            self.taken.zip(self.committed).map(|(taken, committed)| ("quorum", taken, committed)),
+            self.committed.map(|committed| ("quorum", self.taken, committed)),
             self.applied.map(|(began, ended)| ("apply", began, ended)),
         ]
         .into_iter()
@@ -146,27 +169,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timings_are_recorded_only_for_tracked_proposals() {
+    fn proposal_has_its_stages_until_a_later_one_takes_its_place() {
         let timings = Timings::default();
         let sent = Instant::now();
         let millis = Duration::from_millis;
-        let times = IoTimes { writes: vec![millis(1)], syncs: vec![millis(2), millis(3)] };
-        let pass = || {
-            timings.taken(&[(6, Bytes::new()), (7, Bytes::new())]);
-            timings.logged(4, &times);
-            timings.logged(5, &times);
-            timings.committed(true);
-            timings.applied(7, 5, Instant::now(), millis(1));
-        };
-        pass();
-        assert!(timings.state.lock().writes.is_empty());
-        timings.track(7);
-        pass();
-        let stages = timings.untrack(7).expect("the proposal is tracked");
+        let times =
+            |sync| IoTimes { writes: vec![millis(1)], syncs: vec![millis(2), millis(sync)] };
+        timings.taken(&[(6, Bytes::new()), (7, Bytes::new())]);
+        for (last_index, sync) in [(4, 1), (5, 3), (5, 9)] {
+            timings.logged(last_index, &times(sync));
+        }
+        timings.committed(5);
+        timings.applied(7, 5, Instant::now(), millis(1));
+        let stages = timings.stages(7).expect("the proposal is recent");
         let names: Vec<&str> = stages.since(sent).map(|(name, ..)| name).collect();
         assert_eq!(names, ["queue", "log write", "fdatasync", "quorum", "apply"]);
         let sync = stages.since(sent).nth(2).map(|(_, began, ended)| ended - began);
         assert_eq!(sync, Some(millis(5)));
-        assert!(timings.is_idle() && timings.state.lock().writes.is_empty());
+        timings.taken(&[(7 + PROPOSALS_MAX as u64, Bytes::new())]);
+        assert!(timings.stages(7).is_none() && timings.stages(6).is_some());
+    }
+
+    #[test]
+    fn entry_is_not_attributed_to_a_later_batch_once_its_own_is_forgotten() {
+        let mut batches = Batches::new();
+        assert_eq!(batches.position(1), None);
+        (1..=BATCHES_MAX as u64 + 10).for_each(|index| batches.push(index, ()));
+        assert_eq!(batches.0.len(), BATCHES_MAX);
+        assert_eq!([5, 12, 9999].map(|index| batches.position(index)), [None, Some(1), None]);
     }
 }

@@ -34,6 +34,7 @@ use crate::state::config::Config;
 use crate::state::encoder::Encoder;
 use crate::state::identity::Identity;
 use crate::state::proposals::Proposals;
+use crate::state::quotas::Quotas;
 use crate::state::reads::Reads;
 use crate::state::space::Space;
 use crate::state::timeouts::Timeouts;
@@ -49,6 +50,7 @@ pub struct MemberState {
     pub(crate) older_etcd: Arc<OlderEtcd>,
     pub backlog: Backlog,
     pub space: Arc<Space>,
+    pub quotas: Quotas,
     pub alarms: Arc<Alarms>,
     pub identity: Identity,
 
@@ -204,6 +206,7 @@ impl MemberState {
             older_etcd,
             backlog,
             space,
+            quotas: Quotas::new(reader.clone()),
             alarms,
             identity,
             config,

@@ -11,6 +11,7 @@ pub mod identity;
 pub mod member;
 mod on_cancel;
 pub mod proposals;
+pub mod quotas;
 pub mod reads;
 pub mod request_id;
 pub mod space;

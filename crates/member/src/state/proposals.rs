@@ -24,7 +24,7 @@ use crate::network_thread;
 use crate::network_thread::deadlines::{Elapsed, with_deadline};
 use crate::raft::interface::event::{Event, Waiter};
 use crate::raft::interface::handle::RaftHandle;
-use crate::spans::{self, Timings};
+use crate::spans::{self, Stages, Timings};
 use crate::state::clock;
 use crate::state::config::Config;
 use crate::state::encoder::Encoder;
@@ -59,7 +59,7 @@ impl Proposals {
         let id = self.raft.ids.next();
         spans::proposing(kind, body);
         let (receiver, is_guarded) = match self.encoder.encode(id, &credentials, kind, body).await {
-            Ok(Prepared::Entry { data, has_guard }) => (self.send(id, data), has_guard),
+            Ok(Prepared::Entry { data, has_guard }) => (self.send(id, started, data), has_guard),
             Ok(Prepared::Refused(error)) => {
                 let revision = self.reader.current_revision();
                 return traced(Ok(Outcome { result: Err(error), revision }));
@@ -92,12 +92,17 @@ impl Proposals {
     }
 
     /// Sends an entry to the raft thread, together with the other entries of this scheduler turn.
-    fn send(&self, id: u64, data: Bytes) -> oneshot::Receiver<Outcome> {
-        spans::proposed(id, &self.timings);
+    fn send(&self, id: u64, started: Instant, data: Bytes) -> oneshot::Receiver<Outcome> {
+        spans::proposed(id, started, &self.timings);
         let (sender, receiver) = oneshot::channel();
         let waiter = Some(Waiter { thread: network_thread::current(), sender });
         self.raft.mailbox().send(Event::Propose { id, data, waiter });
         receiver
+    }
+
+    /// Returns the times of a recent proposal.
+    pub fn stages(&self, id: u64) -> Option<Stages> {
+        self.timings.stages(id)
     }
 
     /// Proposes a request on behalf of the server, immediately and without a timeout.

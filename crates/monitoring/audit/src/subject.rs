@@ -53,6 +53,10 @@ pub fn is_always_logged(method: &str) -> bool {
             | "RoleList"
             | "Check"
             | "List"
+            | "Usage"
+            | "Quotas"
+            | "Sample"
+            | "Describe"
     )
 }
 

@@ -113,6 +113,11 @@ conditions! {
     DiskSlow = "disk-slow", Warning, PASSES, "TROUBLESHOOTING.md#the-disk-is-slow";
     DiskLow = "disk-low", Warning, PASSES, "TROUBLESHOOTING.md#the-disk-is-full";
     QuotaNear = "quota-near", Warning, PASSES, "TROUBLESHOOTING.md#nospace";
+    PrefixQuotaNear = "prefix-quota-near", Warning, PASSES, "TEAMS.md#limit-a-prefix";
+    PrefixQuotasUnreadable = "prefix-quotas-unreadable", Warning, PASSES, "TEAMS.md#limit-a-prefix";
+    PrefixQuotasUnenforced = "prefix-quotas-unenforced", Warning, PASSES, "TEAMS.md#limit-a-prefix";
+    SettingsDiffer = "settings-differ", Warning, PASSES, "CLUSTERS.md#settings-for-all-members";
+    ClientLockout = "client-lockout", Warning, PASSES, "CERTIFICATES.md#clients-that-would-be-locked-out";
     NoCompaction = "no-compaction", Warning, PASSES, "SETTINGS.md#compaction";
     ClientFlood = "client-flood", Warning, PASSES, "STATUS.md#warnings";
     ClockDrift = "clock-drift", Warning, PASSES, "STATUS.md#warnings";

@@ -18,6 +18,7 @@ use etched_net::http2::{self, RequestBody};
 use etched_net::origin::CallerResolver;
 use etched_net::tls_accept::HANDSHAKE_RECORD;
 use etched_net::{gather_writes, grpc};
+use etched_tls::Presented;
 use http::header::CONTENT_TYPE;
 use http::{Request, Version};
 use hyper::body::Incoming;
@@ -27,6 +28,7 @@ use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
+use crate::activity::Parties;
 use crate::http::half_close::{self, HalfCloseState};
 use crate::http::{
     ConnectionSecurity, HEAD_BYTES_MAX, HttpRequestBody, PortKind, RequestContext, Upgraded,
@@ -103,6 +105,7 @@ impl Connection {
             remote,
             requests: frontend.clients.counters_for(remote.map(|remote| remote.ip())),
             origins: CallerResolver::default(),
+            parties: Parties::new(remote),
             redirects: v3rpc::Redirects::default(),
             stop,
             drain_guard: is_client.then(|| frontend.draining.subscribe()).into(),
@@ -121,6 +124,12 @@ impl Connection {
     #[must_use]
     pub fn with_tls(self, common_name: Option<String>) -> Self {
         Self { secure: true, common_name, ..self }
+    }
+
+    /// Records the certificate that the client has presented.
+    pub fn set_certificate(&self, frontend: &Frontend, certificate: Arc<Presented>) {
+        self.account().add_fixed(certificate.bytes());
+        frontend.activity.certificates.add(self.info.parties.certify(certificate));
     }
 
     /// The address of the client.

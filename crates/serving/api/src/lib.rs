@@ -7,6 +7,7 @@
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 
+mod activity;
 mod admission;
 pub mod connection;
 pub mod gateway;

@@ -9,6 +9,7 @@ use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
 include!("generated/etcdserverpb.rs");
+include!("generated/etchedpb.rs");
 include!("generated/v3electionpb.rs");
 include!("generated/v3lockpb.rs");
 

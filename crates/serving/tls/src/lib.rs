@@ -38,6 +38,7 @@ mod identity;
 mod info;
 mod lockouts;
 mod pem;
+mod presented;
 mod reloadable;
 mod remote;
 mod revocation;
@@ -66,6 +67,7 @@ pub use info::{TlsInfo, Version};
 pub use lockouts::{
     Lockout, is_valid_server_name, unsupported_authorities, unsupported_member_chain, unusable_crl,
 };
+pub use presented::Presented;
 pub use remote::{Resolver, check_remote};
 pub use revocation::Revoked;
 pub use roots::trusted_certificates;

@@ -14,6 +14,7 @@ use rustls::{NamedGroup, ServerConfig, SupportedProtocolVersion};
 use crate::chain::Purpose;
 use crate::credentials::{Credentials, Expected};
 use crate::expiry::{CallerCertificates, Expiry, Presence, Report};
+use crate::presented::{Presented, PresentedChains};
 use crate::reloadable::locked;
 use crate::revocation::{Connections, Revoked};
 use crate::verifier::{AllowedNames, ClientVerifier};
@@ -28,6 +29,7 @@ pub struct Server {
     current: Mutex<FileThread<LoadedConfig>>,
     callers: Mutex<CallerCertificates>,
     connections: Connections,
+    presented: Arc<PresentedChains>,
 }
 
 /// The state that was last loaded from the files.
@@ -82,9 +84,14 @@ impl Server {
         credentials.log_faults();
         let connections = credentials.connections();
         let config = build(&info, &provider, &versions, &credentials, None)?;
+        let presented = PresentedChains::new(
+            credentials.roots().cloned().unwrap_or_default(),
+            provider.signature_verification_algorithms.all,
+        );
         let loaded = LoadedConfig { credentials, config, is_outdated: false, checked_at: None };
         let current = Mutex::new(files::thread(loaded));
-        Ok(Self { info, provider, versions, current, callers: Mutex::default(), connections })
+        let callers = Mutex::default();
+        Ok(Self { info, provider, versions, current, callers, connections, presented })
     }
 
     /// Adds the requirements in `expected` to the checks for renewed certificate files.
@@ -100,6 +107,8 @@ impl Server {
         let mut thread = locked(&self.current);
         let current = thread.update(LoadedConfig::refresh);
         if std::mem::take(&mut current.is_outdated) {
+            *locked(&self.presented.roots) =
+                current.credentials.roots().cloned().unwrap_or_default();
             match build(&self.info, &self.provider, &self.versions, &current.credentials, None) {
                 Ok(config) => current.config = config,
                 Err(error) => tracing::error!(%error, "failed to use reloaded TLS files"),
@@ -151,6 +160,11 @@ impl Server {
         Expiry::from_der(certificate)
             .map(|expiry| locked(&self.callers).insert(expiry, from))
             .unwrap_or_default()
+    }
+
+    /// Keeps the `chain` that an accepted client has sent, until the result is dropped. Returns `None` if it is empty.
+    pub fn keep_presented(&self, chain: &[CertificateDer<'static>]) -> Option<Arc<Presented>> {
+        self.presented.add(chain)
     }
 
     /// Returns a future that completes when the CRL revokes a certificate in `chain`, which a client has sent. The CRL

@@ -48,6 +48,8 @@ mod watcher;
 
 pub use guard::{Access, PermissionCheck};
 pub use history::{EventStore, KeyIndex};
-pub use hub::{Backlog, Budget, CatchUp, Counters, Hub, RoundOutcome, Stream, WatchCreateError};
+pub use hub::{
+    Backlog, Budget, CatchUp, Counters, Hub, Lag, RoundOutcome, Stream, WatchCreateError,
+};
 pub use outbox::{Limits, SpillableResponse, WakeList};
 pub use spill_buffer::{SpillLimits, SpillStore, SpillableEvents, SpilledBytes};

@@ -14,6 +14,7 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
 
 use etched_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use etched_proto::raw::{RawWatchResponse, Wire};
@@ -238,6 +239,19 @@ impl Outbox {
             Item::Events { revision, .. } | Item::Spillable(revision, _) => Some(*revision),
             Item::Control(..) | Item::Progress { .. } => None,
         }
+    }
+
+    /// Returns the revision of the first queued events and the number of queued events, by watch id.
+    pub(super) fn queued_events(&self) -> FxHashMap<i64, (i64, usize)> {
+        let mut queued = FxHashMap::default();
+        for item in &self.state.lock().queue {
+            if let Item::Events { revision, .. } | Item::Spillable(revision, _) = item
+                && let Some(watch_id) = item.watcher()
+            {
+                queued.entry(watch_id).or_insert((*revision, 0)).1 += item.events();
+            }
+        }
+        queued
     }
 
     /// Closes the stream. Queued responses can still be drained, but none can be added. Responses beyond the outbox's

@@ -10,6 +10,7 @@ mod audit_log;
 mod config;
 mod gate;
 mod secrets;
+mod shared;
 
 pub use audit_log::AuditLog;
 pub use config::{

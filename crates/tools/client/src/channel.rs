@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use etched_proto::etcdserverpb as pb;
+use etched_proto::{etcdserverpb as pb, etchedpb};
 use http::header::HeaderValue;
 use http::{Request, Response, Uri};
 use hyper::body::Incoming;
@@ -61,9 +61,9 @@ pub struct ClusterStatus {
 
 /// Defines a method that returns the client of one service.
 macro_rules! service {
-    ($name:ident, $module:ident :: $client:ident) => {
-        pub fn $name(&self) -> pb::$module::$client<Self> {
-            pb::$module::$client::with_origin(self.clone(), self.origin.clone())
+    ($name:ident, $package:ident :: $module:ident :: $client:ident) => {
+        pub fn $name(&self) -> $package::$module::$client<Self> {
+            $package::$module::$client::with_origin(self.clone(), self.origin.clone())
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
         }
     };
@@ -98,12 +98,15 @@ impl Channel {
         Ok(Self { sender, origin, command_timeout, endpoint, certificate, token: None })
     }
 
-    service!(auth, auth_client::AuthClient);
-    service!(cluster, cluster_client::ClusterClient);
-    service!(kv, kv_client::KvClient);
-    service!(lease, lease_client::LeaseClient);
-    service!(maintenance, maintenance_client::MaintenanceClient);
-    service!(watch, watch_client::WatchClient);
+    service!(auth, pb::auth_client::AuthClient);
+    service!(cluster, pb::cluster_client::ClusterClient);
+    service!(kv, pb::kv_client::KvClient);
+    service!(lease, pb::lease_client::LeaseClient);
+    service!(maintenance, pb::maintenance_client::MaintenanceClient);
+    service!(watch, pb::watch_client::WatchClient);
+    service!(activity, etchedpb::activity_client::ActivityClient);
+    service!(member, etchedpb::member_client::MemberClient);
+    service!(space, etchedpb::space_client::SpaceClient);
 
     /// Waits for the response to a short request.
     ///

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use etched_client::endpoint::Endpoint;
 use etched_client::srv::clients::find_client_urls;
-use etched_client::{Client, ClientConfig, Timeouts};
+use etched_client::{Channel, Client, ClientConfig, Timeouts};
 use etched_command_line::cobra::{Flag, FlagSpec, ParsedArguments};
 use etched_command_line::flags;
 use etched_command_line::go_values::{GoDuration, parse_bool};
@@ -62,6 +62,18 @@ pub(crate) const FLAGS: [FlagSpec; 14] = concat_flags(&[&LOCATION, &CONNECTION])
 pub(crate) fn client_config(args: &ParsedArguments) -> Result<ClientConfig, Failure> {
     explicit_client_config(args)?
         .map_or_else(|| client_config_for(args, ENDPOINTS.name, DEFAULT_ENDPOINT), Ok)
+}
+
+/// Connects to any member of the cluster that the flags specify, logs in, and runs `work`.
+pub(crate) fn with_cluster<T>(
+    args: &ParsedArguments,
+    work: impl AsyncFnOnce(&Client, &Channel) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let client = Client::new(&client_config(args)?);
+    let client = client.map_err(|error| Failure::Failed(error.to_string()))?;
+    let done =
+        etched_backup::block_on(async { work(&client, &client.connect_to_any().await?).await });
+    done.map_err(|error| Failure::Failed(error.to_string()))?
 }
 
 /// Prepares a connection for reading and writing keys.

@@ -11,7 +11,10 @@ use etched_recover::check_complete;
 use crate::Failure;
 use crate::output::Format;
 use crate::usage::{self, Command, GLOBAL, Selection, TOOL, WRITE_OUT, usage};
-use crate::{backup, cluster, console, generate, keys, migrate, offline, recover, restore, status};
+use crate::{
+    backup, cluster, console, du, generate, keys, migrate, offline, quota, recover, restore,
+    status, top,
+};
 use etched_command_line::cobra::{self, ArgumentError, ParsedArguments, Search};
 use etched_command_line::completion::SHELLS;
 use etched_command_line::spelling::nearest;
@@ -53,12 +56,15 @@ const HASH_KV: Command = Command::new(
     &offline::HASH_KV_FLAGS,
     offline::hash_kv,
 );
-const DEFRAG: Command = Command::new(
-    "defrag",
-    "Shrink the database file of a stopped member",
-    &offline::DEFRAG_FLAGS,
-    offline::defragment,
-);
+const DEFRAG: Command = Command {
+    aliases: &["d"],
+    ..Command::new(
+        "defrag",
+        "Shrink the database file of a stopped member",
+        &offline::DEFRAG_FLAGS,
+        offline::defragment,
+    )
+};
 const VERSION: Command =
     Command::new("version", "Show version information", &[], |_| Ok(version()));
 const HELP: Command = Command::new("help", "Show the help for a command", &[], help);
@@ -82,6 +88,14 @@ const CLUSTER_STATUS: Command = Command::new(
     &status::FLAGS,
     status::run,
 );
+const DU: Command =
+    Command::new("du [prefix]", "Show which prefixes and keys use the space", &du::FLAGS, du::run);
+const TOP: Command = Command::new(
+    "top [prefix]",
+    "Show what the clients of a running cluster do",
+    &top::FLAGS,
+    top::run,
+);
 static ROOT: Command = Command {
     flags: &GLOBAL,
     subcommands: &[
@@ -90,13 +104,16 @@ static ROOT: Command = Command {
         COMPLETION,
         CONSOLE,
         DEFRAG,
+        DU,
         HASH_KV,
         HELP,
         keys::KEYS,
         MIGRATE,
+        quota::QUOTA,
         RECOVER,
         SNAPSHOT,
         CLUSTER_STATUS,
+        TOP,
         VERSION,
     ],
     ..Command::group(TOOL, "", &[])
@@ -148,7 +165,9 @@ fn run_selected(selection: &Selection) -> Result<String, Failure> {
     }
     match (selection.command.name(), args.positionals.first().map(String::as_str)) {
         // A typo in a subcommand such as `backup verify` or `cluster renew` must not exit successfully.
-        ("backup" | "cluster" | "keys", Some(word)) => Err(unknown_command(word, selection)),
+        ("backup" | "cluster" | "keys" | "quota", Some(word)) => {
+            Err(unknown_command(word, selection))
+        }
         // etcdutl prints its usage and exits successfully, so a script would assume that a snapshot was saved.
         ("snapshot", Some("save")) => {
             let text = "nothing was saved: use ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl snapshot save FILE, or etchedutl \

@@ -58,7 +58,7 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "cluster",
-        "Creates and maintains the certificates and settings for a cluster with TLS and authentication. These\ncommands only write files to one local directory, and never replace a private key. The script\nmanage.sh in that directory installs the files on the machines.",
+        "Creates and maintains the certificates and settings for a cluster with TLS and authentication. These\ncommands write only to one local directory, and never replace a private key. The script manage.sh\nin that directory installs the files on the machines.",
         &["cluster init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3", "cluster list"],
     ),
     (
@@ -75,6 +75,11 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
         "cluster change-ca",
         "Replaces both CAs in three steps: trust adds the new CAs, sign reissues all certificates with them,\nand finish removes the old CAs. After each step, install the files on all members and clients.",
         &["cluster change-ca trust"],
+    ),
+    (
+        "cluster check-settings",
+        "Reads the output of a member's `install.sh show` from standard input, and fails if the server would\nnot start with those settings. With --compare, it also asks the running members for their settings.\nmanage.sh runs this command itself.",
+        &["cluster check-settings n4 --compare < shown.txt"],
     ),
     (
         "cluster init",
@@ -111,6 +116,11 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
         &["cluster renew", "cluster renew web root"],
     ),
     (
+        "cluster update",
+        "Checks settings.env, and writes its settings into each member's install.sh. It also updates the\nscripts of a directory that an earlier release wrote. manage.sh runs this command itself.",
+        &["cluster update"],
+    ),
+    (
         "completion",
         "Prints a shell script that completes commands and flags.",
         &["completion bash"],
@@ -124,6 +134,11 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
         "defrag",
         "Shrinks the database file of a stopped etched or etcd member. For a running member, use etcdctl\ndefrag.",
         &["defrag --data-dir default.etcd"],
+    ),
+    (
+        "du",
+        "Lists the prefixes and keys below a prefix, largest first, with their number of keys, their current\nbytes and the bytes of their history. It needs an etched member, and permission to read the prefix.",
+        &["du", "du /billing/ --limit 50 -w json"],
     ),
     (
         "hashkv",
@@ -180,6 +195,26 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
         ],
     ),
     (
+        "quota",
+        "Limits the bytes of current data and history below a prefix, for the whole cluster. A write that would\nexceed a quota fails, and other prefixes are unaffected. Members that run etcd enforce nothing.",
+        &["quota set /billing/ 512MiB", "quota list"],
+    ),
+    (
+        "quota list",
+        "Shows the quotas of the prefixes that you may read, and how much of each is used.",
+        &["quota list -w json"],
+    ),
+    (
+        "quota remove",
+        "Removes the quota of a prefix. It needs the root role.",
+        &["quota remove /billing/"],
+    ),
+    (
+        "quota set",
+        "Sets or changes the quota of a prefix, with immediate effect. The size is a number of bytes, or has a\nunit such as MB or MiB. It needs the root role.",
+        &["quota set /billing/ 512MiB"],
+    ),
+    (
         "recover",
         "Compares the data directories that remain after a cluster has lost its quorum. With --apply, it\ncreates the data directory for a new cluster from the most up-to-date one.",
         &["recover a.etcd b.etcd", "recover a.etcd b.etcd --apply --data-dir recovered.etcd"],
@@ -206,6 +241,11 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
         "status",
         "Queries all members of a running etcd or etched cluster, and prints each problem with its evidence\nand a command to run next. It changes nothing. The exit code is 0 if the cluster is healthy, 2 if it\nhas a problem, 3 if it cannot accept writes, and 5 if its health is unknown. With --wait, the\ncommand exits with 0 as soon as all members are serving.",
         &["status --endpoints http://127.0.0.1:2379", "status --wait=2m -w json"],
+    ),
+    (
+        "top",
+        "Shows who sends the most requests, which prefixes are busiest, which watchers lag, and who holds and\nawaits locks, on all etched members. A user without the root role sees only their own calls.",
+        &["top", "top -w json"],
     ),
     (
         "version",

@@ -6,7 +6,7 @@
 //!                  │    ├──> restore
 //!                  │    ├──> offline (hashkv, defrag) ──> etcd_database
 //!                  │    ├──> migrate ──> copy
-//!                  │    ├──> console, status (of a cluster)
+//!                  │    ├──> console, status, du, top, quota (of a running cluster)
 //!                  │    ├──> recover ──> report
 //!                  │    ├──> keys ──> backup ──> changes
 //!                  │    ├──> cluster
@@ -20,10 +20,12 @@ mod access;
 mod backup;
 mod changes;
 mod cluster;
+mod columns;
 mod commands;
 mod console;
 mod data_dir;
 mod descriptions;
+mod du;
 mod etcd_database;
 mod generate;
 mod keys;
@@ -31,11 +33,13 @@ mod migrate;
 mod offline;
 mod output;
 mod progress;
+mod quota;
 mod recover;
 mod reference;
 mod restore;
 mod sanitize;
 mod status;
+mod top;
 mod usage;
 
 use std::process::ExitCode;
@@ -98,6 +102,13 @@ impl From<ArgumentError> for Failure {
     /// The dispatcher adds the usage.
     fn from(error: ArgumentError) -> Self {
         Self::Arguments { error, usage: String::new() }
+    }
+}
+
+impl From<etched_client::Error> for Failure {
+    fn from(error: etched_client::Error) -> Self {
+        let hint = if error.needs_user() { "; specify --user, or --cert and --key" } else { "" };
+        Self::Failed(format!("{error}{hint}"))
     }
 }
 

@@ -12,7 +12,7 @@ use etched_status::{Finding, Health, Observer, Report, Row, Severity, Shell};
 
 use crate::output::Format;
 use crate::usage::{WRITE_OUT, concat_flags};
-use crate::{Failure, access};
+use crate::{Failure, access, columns};
 
 const WAIT: Flag<GoDuration> = Flag::new(
     "wait",
@@ -111,21 +111,14 @@ fn paragraph(finding: &Finding) -> String {
 }
 
 fn table(members: &[Row]) -> String {
-    let rows: Vec<_> =
-        [HEADS.map(str::to_owned)].into_iter().chain(members.iter().map(cells)).collect();
-    let width =
-        |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let line = |row: &[String; 11]| {
-        let padded: Vec<_> =
-            row.iter().enumerate().map(|(at, cell)| format!("{cell:0$}", width(at))).collect();
-        padded.join("  ").trim_end().to_owned() + "\n"
-    };
-    rows.iter().map(line).collect()
+    let rows = [HEADS.map(str::to_owned)].into_iter().chain(members.iter().map(cells));
+    columns::render(&rows.map(Vec::from).collect::<Vec<_>>(), &[])
 }
 
 fn cells(row: &Row) -> [String; 11] {
     let quota = row.quota_bytes.map_or("-".to_owned(), size);
     let version = row.version.as_ref().map(|version| match row.server {
+        _ if let Some(release) = &row.release => format!("etched {release} as {version}"),
         Some("etched") => format!("etched as {version}"),
         Some(server) => format!("{server} {version}"),
         None => version.clone(),

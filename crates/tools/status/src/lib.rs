@@ -4,7 +4,8 @@
 //! observer ──> prober, one for each endpoint ──> Probe ──> Cluster ──> state of each member ──> rules ──> Report
 //! ```
 //! Invariants:
-//! - This crate sends only `Status`, `MemberList`, `GET /metrics`, and a login if a member demands one.
+//! - This crate sends only `Status`, `MemberList`, `GET /metrics`, the read-only calls of `etchedpb`, and a login if a
+//!   member demands one.
 //! - An observation stops at its deadline and uses the responses received so far. Missing data never counts as healthy.
 //! - A rule uses the present value of a gauge, or the growth of a counter during the observation. A finding therefore
 //!   disappears when its cause does. Only those about crashes, leader changes and repairs last for a fixed time.
@@ -17,6 +18,9 @@
 mod cluster;
 #[cfg(test)]
 mod condition_tests;
+#[cfg(test)]
+mod detail_tests;
+mod details;
 #[cfg(test)]
 mod evidence_tests;
 mod observer;

@@ -9,6 +9,7 @@ use etched_conditions::Impairment;
 use etched_proto::etcdserverpb as pb;
 use etched_tls::Expiry;
 
+use crate::details::Details;
 use crate::scrape::{ClockOffset, Sample, Scrape};
 
 /// Time without progress after which an RPC, a peer link or a disk is considered hung.
@@ -18,6 +19,8 @@ pub(crate) const HANG: Duration = Duration::from_secs(2);
 pub(crate) const LOCAL_PAUSE: Duration = Duration::from_millis(70);
 /// The pause threshold for linearizable reads. TCP retransmits a lost packet after 200 ms.
 pub(crate) const READ_PAUSE: Duration = Duration::from_millis(170);
+/// The share of its quota above which a database is nearly full. Matches the `EtcdSpaceLow` alert.
+pub(crate) const QUOTA_SHARE_MAX: f64 = 0.8;
 /// Selects all samples of a metric.
 pub(crate) const ALL: (&str, &str) = ("", "");
 
@@ -104,6 +107,7 @@ pub(crate) struct Probe {
     pub(crate) first_applied: Option<u64>,
     pub(crate) list: Option<pb::MemberListResponse>,
     pub(crate) membership: Option<Membership>,
+    pub(crate) details: Details,
     pub(crate) local: Calls,
     pub(crate) reads: Calls,
     /// The first and the latest scrape, both from the same member.
@@ -193,14 +197,32 @@ impl Probe {
         Impairment::from_name(reason).filter(|_| phase == "impaired")
     }
 
-    /// Whether the probe is still waiting for its first status, its first linearizable read or its second metrics
-    /// scrape.
+    /// Whether the probe is still waiting for its first status, its first linearizable read, its second metrics
+    /// scrape or its details.
     pub(crate) fn is_incomplete(&self) -> bool {
         let awaits_read = self.reads.times.is_empty()
             && self.reads.pending_since.is_some()
             && self.has_leader() == Some(true);
         let awaits_scrape = self.span().is_zero() && self.scrape_error.is_none();
-        self.failure.is_none() && (self.status.is_none() || awaits_read || awaits_scrape)
+        self.failure.is_none()
+            && (self.status.is_none() || awaits_read || awaits_scrape || self.awaits_details())
+    }
+
+    pub(crate) fn awaits_details(&self) -> bool {
+        self.details.outstanding().is_some()
+            || self.lacks_space() && self.details.usage.outstanding().is_some()
+    }
+
+    /// Whether the database is nearly full, or the NOSPACE alarm is active.
+    pub(crate) fn lacks_space(&self) -> bool {
+        let mut errors = self.status.iter().flat_map(|status| &status.errors);
+        self.quota_share() > QUOTA_SHARE_MAX || errors.any(|error| error.contains("alarm:NOSPACE"))
+    }
+
+    /// Returns the used share of the quota, or 0 if it is unknown.
+    pub(crate) fn quota_share(&self) -> f64 {
+        let both = self.used_bytes().zip(self.quota_bytes());
+        both.map_or(0.0, |(used, quota)| used as f64 / quota as f64)
     }
 
     /// Describes why the endpoint does not respond.

@@ -11,12 +11,13 @@ use std::time::{Duration, Instant};
 use etched_client::endpoint::Endpoint;
 use etched_client::metrics_page::{MetricsPage, Protocol, metrics_page};
 use etched_client::{Channel, Client, Error};
-use etched_proto::etcdserverpb as pb;
+use etched_proto::{etcdserverpb as pb, etchedpb};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use crate::details::{Answer, Details};
 use crate::probe::{Calls, Failure, Probe};
 use crate::scrape::{ClockOffset, Scrape};
 use crate::text::printable;
@@ -150,6 +151,7 @@ impl Prober {
             tokio::select! {
                 error = self.poll_status(&channel) => return error,
                 error = self.poll_reads(&channel) => return error,
+                error = self.fetch_details(&channel) => return error,
                 // Every member must accept the newest token, whichever member issued it.
                 _ = logins.changed() => {}
             }
@@ -318,6 +320,54 @@ impl Prober {
             });
         }
         pending().await
+    }
+
+    /// Requests the details. Never completes, because the `Status` calls detect a lost connection.
+    async fn fetch_details(&self, channel: &Channel) -> Error {
+        self.update(|probe| probe.details = Details::default());
+        let describe = || async {
+            Ok(channel.member().describe(etchedpb::DescribeRequest {}).await?.into_inner())
+        };
+        let quotas = || async {
+            let request = etchedpb::QuotasRequest { serializable: true };
+            Ok(channel.space().quotas(request).await?.into_inner())
+        };
+        let clients = || async {
+            let request = etchedpb::SampleRequest { certificates: true, ..Default::default() };
+            Ok(channel.activity().sample(request).await?.into_inner())
+        };
+        let usage = || async {
+            while !self.update(|probe| probe.lacks_space()) {
+                sleep(RETRY_INTERVAL).await;
+            }
+            let request =
+                etchedpb::UsageRequest { limit: 1, serializable: true, ..Default::default() };
+            Ok(channel.space().usage(request).await?.into_inner())
+        };
+        tokio::join!(
+            self.ask(|details| &mut details.description, describe),
+            self.ask(|details| &mut details.quotas, quotas),
+            self.ask(|details| &mut details.clients, clients),
+            self.ask(|details| &mut details.usage, usage),
+        );
+        pending().await
+    }
+
+    /// Records the answer to a call, and repeats the call while it fails.
+    async fn ask<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        select: fn(&mut Details) -> &mut Answer<T>,
+        call: impl Fn() -> F,
+    ) {
+        loop {
+            let answer = Answer::new(call().await);
+            let is_final = answer.outstanding().is_none();
+            self.update(|probe| *select(&mut probe.details) = answer);
+            if is_final {
+                return;
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
     }
 
     /// Records a call, and waits until the next one is due.

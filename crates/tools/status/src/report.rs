@@ -45,6 +45,8 @@ pub struct Row {
     pub lag: Option<u64>,
     pub server: Option<&'static str>,
     pub version: Option<String>,
+    /// The release of etched.
+    pub release: Option<String>,
     pub used_bytes: Option<u64>,
     pub quota_bytes: Option<u64>,
     pub free_bytes: Option<u64>,

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use etched_proto::etcdserverpb as pb;
 
+use crate::details::{Answer, Details};
 use crate::probe::{Calls, Failure, Probe};
 use crate::{Cluster, Health, Report, Scrape, diagnose};
 
@@ -33,6 +34,12 @@ pub(crate) fn serving(id: u64, metrics: &str) -> Probe {
         age: SPAN,
         has_responded: true,
         status: Some(pb::StatusResponse { header, leader: 1, ..Default::default() }),
+        details: Details {
+            description: Answer::Received(Default::default()),
+            quotas: Answer::Received(Default::default()),
+            clients: Answer::Received(Default::default()),
+            usage: Answer::Unsupported,
+        },
         local: calls(&[1]),
         reads: calls(&[1]),
         scrapes: Some([first, latest].map(Arc::new)),

@@ -1,23 +1,18 @@
 //! Formats names, sizes and times for display.
 
+pub use etched_system::binary_size_text as size;
+
 /// Maximum number of characters shown of a string from the cluster.
 const CHARACTERS_MAX: usize = 300;
 
 /// Truncates `text`, and escapes characters that could control a terminal, start a new line or change the text
 /// direction.
-pub(crate) fn printable(text: &str) -> String {
+pub fn printable(text: &str) -> String {
     let escape = |character: char| match character {
         '"' | '\'' => character.to_string(),
         _ => character.escape_debug().to_string(),
     };
     text.chars().take(CHARACTERS_MAX).map(escape).collect()
-}
-
-pub fn size(bytes: u64) -> String {
-    let exponent = bytes.max(1).ilog(1024).min(4);
-    let unit = ["B", "KiB", "MiB", "GiB", "TiB"][exponent as usize];
-    let value = bytes as f64 / 1024_u64.pow(exponent) as f64;
-    format!("{value:.*} {unit}", usize::from(exponent > 0 && value < 100.0))
 }
 
 pub fn millis(seconds: f64) -> String {

@@ -8,6 +8,7 @@
 //! forward proposals in fair order. Lease renewals, health checks and peer traffic need no permit.
 
 mod queue;
+pub(crate) mod quotas;
 pub(crate) mod writes;
 
 use std::future::Future;

@@ -19,6 +19,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use etched_apply::error::Error;
 use etched_apply::raft_request::RequestKind;
 use etched_apply::response::Outcome;
@@ -27,8 +28,9 @@ use etched_member::network_thread::deadlines::{Elapsed, with_deadline};
 use etched_member::state::member::MemberState;
 use etched_system::Budgets;
 use tokio::time::Instant;
+use tonic::Status;
 
-use super::{AdmissionDecision, AdmissionPolicy, Demand, FairSemaphore, Permit, Usage};
+use super::{AdmissionDecision, AdmissionPolicy, Demand, FairSemaphore, Permit, Usage, quotas};
 use etched_net::origin::CallContext;
 
 /// The fixed cost of an entry. Work is measured in bytes.
@@ -152,15 +154,15 @@ impl ProposalQueue {
     /// and delete.
     ///
     /// # Errors
-    /// Returns the errors of `Proposals::submit`, or [`Error::TooManyRequests`].
+    /// Returns the errors of `Proposals::submit` and [`quotas::check`], or [`Error::TooManyRequests`].
     pub(crate) async fn execute(
         &self,
         mut context: CallContext,
         credentials: impl HasCredentials,
         kind: RequestKind,
-        body: &[u8],
+        body: &Bytes,
         work: usize,
-    ) -> Result<Outcome, Error> {
+    ) -> Result<Outcome, Status> {
         let cost = (ENTRY_COST + body.len()).saturating_add(work).min(u32::MAX as usize);
         let adds_data =
             matches!(kind, RequestKind::Put | RequestKind::Txn | RequestKind::LeaseGrant);
@@ -170,6 +172,10 @@ impl ProposalQueue {
             // Boxed to keep the write's future small.
             None => Box::pin(self.wait(&mut context, demand)).await?,
         };
+        // After the queue, so that only the writes in flight can exceed a quota.
+        if let Some(request) = quotas::find_excess(&self.member, kind, body) {
+            Box::pin(quotas::check(&self.member, credentials.credentials(), request)).await?;
+        }
         let mut guard = ProposalGuard { member: &self.member, permit: Some(permit) };
         let began = Instant::now();
         let outcome = if context.waits_since.is_none() {
@@ -187,7 +193,7 @@ impl ProposalQueue {
         {
             self.semaphore.0.lock().policy.record_outcome(cost, permit.admission.was_idle, began);
         }
-        outcome
+        Ok(outcome?)
     }
 
     async fn wait(

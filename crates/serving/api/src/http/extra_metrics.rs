@@ -12,6 +12,7 @@ use etched_member::state::clock;
 use etched_member::state::config::AutoCompaction;
 use etched_member::state::gate::Gate;
 use etched_prometheus::Family;
+use etched_proto::keys;
 
 use crate::state::Api;
 
@@ -60,6 +61,7 @@ pub(super) fn render(text: &mut String, api: &Api) {
     conditions(text, api);
     certificates(text, api);
     clients(text, api);
+    quotas(text, api);
     let counts = api.member.audit.as_ref().map(etched_audit::Audit::counts);
     let help = "Lines written to the audit log.";
     family(
@@ -152,6 +154,22 @@ fn clients(text: &mut String, api: &Api) {
     let help = "Watch events that are queued for each client.";
     let pending = backlogs().map(|(labels, backlog)| (labels, backlog.pending_events));
     family(text, "client_pending_events", "gauge", help, pending);
+}
+
+fn quotas(text: &mut String, api: &Api) {
+    let quotas = api.member.quotas.usage(|_| true);
+    let labeled = || {
+        quotas.iter().filter_map(|quota| {
+            let used = quota.used.as_ref()?;
+            let prefix = keys::display(&used.name).replace('\\', r"\\").replace('"', "\\\"");
+            Some((format!("prefix=\"{prefix}\""), quota.limit_bytes, used))
+        })
+    };
+    let limits = labeled().map(|(labels, limit, _)| (labels, limit));
+    family(text, "prefix_quota_bytes", "gauge", "The quota of a prefix.", limits);
+    let help = "Bytes of current data and history that count towards the quota of a prefix.";
+    let used = labeled().map(|(labels, _, used)| (labels, used.current_bytes + used.history_bytes));
+    family(text, "prefix_quota_used_bytes", "gauge", help, used);
 }
 
 /// Writes a metric family from pairs of labels and values. A family without samples is omitted.

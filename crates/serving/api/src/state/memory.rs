@@ -104,22 +104,29 @@ impl Memory {
 
     /// Charges an unchunked response to the budget until the connection has written it.
     pub(crate) fn count_unsent(&self, caller: CallerId, data: Bytes) -> Bytes {
-        if data.len() <= SMALL_BYTES {
-            return data;
-        }
-        Bytes::from_owner(PermittedBytes {
-            _permit: self.unsent.force_acquire(caller, data.len()),
-            data,
-        })
+        if data.len() <= SMALL_BYTES { data } else { self.hold_until_sent(caller, data, ()) }
+    }
+
+    /// As [`Self::count_unsent`], for a response of any size. `held` is dropped when the response has been written.
+    pub(crate) fn hold_until_sent(
+        &self,
+        caller: CallerId,
+        data: Bytes,
+        held: impl Send + 'static,
+    ) -> Bytes {
+        let is_charged = data.len() > SMALL_BYTES;
+        let permit = is_charged.then(|| self.unsent.force_acquire(caller, data.len()));
+        Bytes::from_owner(PermittedBytes { data, _permit: permit, _held: held })
     }
 }
 
-struct PermittedBytes {
+struct PermittedBytes<T> {
     data: Bytes,
-    _permit: MemoryPermit,
+    _permit: Option<MemoryPermit>,
+    _held: T,
 }
 
-impl AsRef<[u8]> for PermittedBytes {
+impl<T> AsRef<[u8]> for PermittedBytes<T> {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }

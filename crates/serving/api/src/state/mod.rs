@@ -28,6 +28,7 @@ use etched_system::Budgets;
 use tokio::sync::Semaphore;
 use tonic::Code;
 
+use crate::activity::Activity;
 use crate::admission::writes::ProposalQueue;
 use crate::spill_file::SpillFile;
 use crate::v3rpc::slow_reads::SlowReads;
@@ -87,6 +88,8 @@ pub struct Shared {
     pub methods: MethodCounters,
     /// Counters of each client.
     pub clients: Clients,
+    /// Who does what. Unlike the counters, this names users and keys.
+    pub(super) activity: Activity,
     /// Each client connection holds a receiver for as long as shutdown should wait for it.
     pub draining: tokio::sync::watch::Sender<()>,
     /// Each Lock call holds a receiver, so that shutdown can wait for these calls.
@@ -202,6 +205,7 @@ impl Shared {
             last_goaway: parking_lot::Mutex::default(),
             methods: MethodCounters::new(),
             clients: Clients::default(),
+            activity: Activity::default(),
             draining: tokio::sync::watch::Sender::new(()),
             locking: tokio::sync::watch::Sender::new(()),
             late_locking: tokio::sync::watch::Sender::new(()),

@@ -96,6 +96,7 @@ pub fn serve(
         headers.requires_leader,
         is_audited,
         &connection.requests,
+        connection.parties.anonymous(),
         caller,
     );
     let content_type = headers.response_content_type();
@@ -290,8 +291,9 @@ fn dispatch_rare(
         Method::LeaseGrant => {
             let grants = &call.connection.lease_grants;
             let asked_before = grants.replace(grants.get().saturating_add(1));
+            let grantee = lease::Grantee { party: Arc::clone(&call.guard.party), asked_before };
             call.unary(request, move |api, context, message, body| {
-                lease::grant(frontend, api, context, message, body, credentials, asked_before)
+                lease::grant(frontend, api, context, message, body, credentials, grantee)
             })
         }
         Method::LeaseRevoke => call.unary(request, |api, context, message, body| {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etched_apply::error::Error;
+use etched_member::spans::steps::Wait;
 use etched_member::state::blocking::{self, IfRefused, Pool};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -132,7 +133,9 @@ pub(super) async fn on_read_pool_with_cost<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
     let demand = Demand { size: 1, ..Demand::from_bytes(bytes.clamp(1, u32::MAX as usize)) };
+    Wait::Queue.begin();
     let slot = POOL.with_borrow(|pool| pool.semaphore.acquire(caller, demand)).await;
+    Wait::end();
     let (thread, permit) = POOL.with_borrow(ReadPool::first_idle_thread).unzip();
     // The task owns the permit, because it keeps running if the client disconnects.
     let task = blocking::run_on(thread, IfRefused::RunHere, move || {

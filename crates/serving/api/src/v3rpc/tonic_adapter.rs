@@ -1,10 +1,10 @@
-//! Passes calls of Auth, Cluster, Maintenance, Lock and Election to tonic's generated servers.
+//! Passes calls of Auth, Cluster, Maintenance, Lock, Election and etched's own services to tonic's generated servers.
 //!
 //! ```text
 //! Call: limits, gzip, Go's decoding rules ──one valid message──> generated server ──> method of its trait
 //! Call: deadline, gzip, metrics, audit log <──messages or a status──┘
 //! ```
-//! tonic never sees headers or invalid input, so none of its error messages reaches a client. A service instance is
+//! tonic sees no headers, and no invalid input for etcd's services, so clients get etcd's errors. A service instance is
 //! created for each call, and holds the caller's identity and the handles that the service needs. The instance runs on
 //! the network thread, and is dropped if the client disconnects.
 
@@ -26,16 +26,22 @@ use tonic::{Code, Status};
 use super::call::{Call, ResponseFuture, malformed, rewrite_like_etcd, stopped};
 use super::responses::reply::{check_length, mismatch};
 use super::responses::response_stream::{self, ResponseStream};
+use super::services::activity::ActivityService;
 use super::services::auth::AuthService;
 use super::services::cluster::ClusterService;
 use super::services::concurrency::Client;
 use super::services::maintenance::MaintenanceService;
+use super::services::member::MemberService;
+use super::services::space::SpaceService;
 use crate::state::{Api, Frontend};
+use crate::tonic_services::activity_server::{self, ActivityServer};
 use crate::tonic_services::auth_server::{self, AuthServer};
 use crate::tonic_services::cluster_server::{self, ClusterServer};
 use crate::tonic_services::election_server::ElectionServer;
 use crate::tonic_services::lock_server::{self, LockServer};
 use crate::tonic_services::maintenance_server::{self, MaintenanceServer};
+use crate::tonic_services::member_server::{self, MemberServer};
+use crate::tonic_services::space_server::{self, SpaceServer};
 
 /// Serves a call with one response.
 pub(super) fn unary(
@@ -47,7 +53,8 @@ pub(super) fn unary(
     let frontend = Arc::clone(&call.frontend);
     call.unary_bytes(request, move |api, context, body| async move {
         // The call keeps `body` alive anyway, so drop the rewritten copy if it is identical.
-        let rewritten = Some(rewrite_like_etcd(method, &body).map_err(malformed)?);
+        let rewritten = (!method.is_extension()).then(|| rewrite_like_etcd(method, &body));
+        let rewritten = rewritten.transpose().map_err(malformed)?;
         let body = rewritten.filter(|rewritten| *rewritten != body).unwrap_or(body);
         let response = route(&frontend, &api, method, context, credentials, body);
         // A Lock or Campaign call may wait for longer than this run lasts.
@@ -97,7 +104,7 @@ pub(super) async fn stream<M: Message + Default>(
 /// Calls the generated server of `method` with the message `body`.
 fn route(
     frontend: &Arc<Frontend>,
-    api: &Api,
+    api: &Arc<Api>,
     method: Method,
     context: CallContext,
     credentials: Credentials,
@@ -125,6 +132,15 @@ fn route(
             let hashes = Arc::clone(&api.hashes);
             let service = MaintenanceService { member, hashes, context, credentials, body };
             call!(MaintenanceServer::new(service))
+        }
+        space_server::SERVICE_NAME => {
+            call!(SpaceServer::new(SpaceService { member, context, credentials }))
+        }
+        activity_server::SERVICE_NAME => {
+            call!(ActivityServer::new(ActivityService::new(api, context, credentials)))
+        }
+        member_server::SERVICE_NAME => {
+            call!(MemberServer::new(MemberService { member, credentials }))
         }
         lock_server::SERVICE_NAME => {
             call!(LockServer::new(Client::new(frontend, context, credentials)))

@@ -31,7 +31,12 @@ impl MethodKind {
 impl Method {
     /// Whether a learner serves this method. For Range, a learner serves only serializable requests.
     pub fn is_allowed_on_learner(self) -> bool {
-        matches!(self, Self::Status | Self::Snapshot | Self::Range)
+        matches!(self, Self::Status | Self::Snapshot | Self::Range) || self.is_extension()
+    }
+
+    /// Whether this is one of etched's own methods, which describe the member that answers. etcd lacks them.
+    pub const fn is_extension(self) -> bool {
+        matches!(self, Self::Usage | Self::Quotas | Self::Sample | Self::Describe)
     }
 }
 
@@ -138,6 +143,16 @@ methods! {
         HealthCheck = "Check" Unary,
         HealthList = "List" Unary,
         HealthWatch = "Watch" ServerStream,
+    }
+    "etchedpb.Space" {
+        Usage = "Usage" Unary,
+        Quotas = "Quotas" Unary,
+    }
+    "etchedpb.Activity" {
+        Sample = "Sample" Unary,
+    }
+    "etchedpb.Member" {
+        Describe = "Describe" Unary,
     }
 }
 

@@ -150,7 +150,9 @@ impl MethodCounters {
     }
 
     fn labelled(&self) -> impl Iterator<Item = (&Counters, String)> {
-        self.0.iter().zip(METHODS).map(|(counters, (_, service, method, kind))| {
+        // Dashboards and alerts for etcd sum over all methods, so the list stays etcd's.
+        let of_etcd = self.0.iter().zip(METHODS).filter(|(_, (method, ..))| !method.is_extension());
+        of_etcd.map(|(counters, (_, service, method, kind))| {
             let kind = kind.label();
             let labels =
                 format!("grpc_method=\"{method}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"");

@@ -158,6 +158,11 @@ pub(super) async fn serve(
         return refused;
     }
     let method = match Method::from_path(request.uri().path()) {
+        // These describe one member, and would show keys outside the proxy's namespace.
+        Ok(method) if method.is_extension() => {
+            let text = format!("unknown service {}", method.service());
+            return grpc::error(&Status::unimplemented(text));
+        }
         Ok(method) => method,
         Err(status) => return grpc::error(&status),
     };

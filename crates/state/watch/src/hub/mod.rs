@@ -28,7 +28,7 @@ use super::watcher::{Cursor, ReadyQueue, State, Watcher};
 
 use catch_up::NewRecords;
 pub use catch_up::{Budget, CatchUp, RoundOutcome};
-pub use stream::{Backlog, Stream, WatchCreateError};
+pub use stream::{Backlog, Lag, Stream, WatchCreateError};
 
 /// Maximum number of previous values to prefetch per batch. The rest are read one at a time.
 const PREFETCHED_MAX: usize = 1 << 16;

@@ -40,6 +40,19 @@ pub struct Backlog {
     pub pending_events: usize,
 }
 
+/// How far one watcher is behind the store.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Lag {
+    /// The watcher's key, as in its request.
+    pub key: Bytes,
+    /// The watcher's range end, as in its request.
+    pub range_end: Bytes,
+    /// Number of revisions since the first one that has not been sent to it.
+    pub revisions: i64,
+    /// Its events that wait in the outbox.
+    pub pending_events: usize,
+}
+
 /// The reason why a watch was not created. The `Display` output is sent to the client as the cancel reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WatchCreateError {
@@ -88,6 +101,23 @@ impl Stream {
             backlog.revisions = backlog.revisions.max(inner.current + 1 - revision);
         }
         backlog
+    }
+
+    /// The watchers that are not in sync, or that have events in an overflowing outbox.
+    pub fn lagging_watchers(&self) -> Vec<Lag> {
+        let overflows = self.outbox.lagging_revision().is_some();
+        let queued = self.outbox.queued_events();
+        let inner = self.hub.lock();
+        let lag = |watcher: &Watcher| {
+            let unread = watcher.state.cursor().map(|cursor| cursor.next);
+            let (first, pending_events) = match queued.get(&watcher.watch_id) {
+                Some(queued) if overflows || unread.is_some() => *queued,
+                _ => (unread?, 0),
+            };
+            let (key, range_end) = watcher.span.as_requested();
+            Some(Lag { key, range_end, revisions: inner.current + 1 - first, pending_events })
+        };
+        inner.watchers_of(self.id).filter_map(lag).collect()
     }
 
     /// Creates a watcher, and queues the response, even if the request is refused. Returns the watch id.

@@ -3,6 +3,7 @@
 //! The settings go through the same steps as at startup. Nothing is written, and no log or port is opened.
 
 mod compose;
+mod effective;
 mod file;
 mod findings;
 mod invocation;
@@ -26,9 +27,11 @@ use crate::old_etcd_settings::{self, ExistingData};
 use crate::settings::{Logging, Settings, logging};
 use crate::values::Values;
 use crate::{arguments, environment, sources};
+pub use effective::{config_of_service, config_of_variables};
 use etched_logging::Output;
 pub use findings::{Directory, MemberSettings, Review};
 use invocation::Invocation;
+pub use variables::read_text;
 
 /// The server's check of an etcd data directory, its certificates and its peers.
 pub type MoveCheck = fn(&Config, MoveStep) -> MoveVerdict;

@@ -34,12 +34,34 @@ pub(super) fn read(path: &Path, text: &str) -> Result<Invocation, String> {
         let text = variables::read_text(&file);
         service.add(&text.map_err(|reason| format!("{}: {reason}", file.display()))?);
     }
-    let environment = service.environment()?;
+    let environment = service.environment(&load)?;
     let mut invocation = Invocation::from_command(service.command(&environment)?, environment)?;
     if let Some(dir) = service.values("WorkingDirectory")?.last() {
         invocation.map_paths(|path| Some(Path::new(dir.trim_start_matches('-')).join(path)));
     }
     Ok(invocation)
+}
+
+/// Returns the variables in an environment file, given its path and whether it may be missing.
+type Load<'l> = &'l dyn Fn(&Path, bool) -> Result<Environment, String>;
+
+/// Reads etched's unit as `systemctl cat` has printed it on another machine.
+pub(super) fn read_printed(text: &str, load: Load<'_>) -> Result<Invocation, String> {
+    let mut service = Service { name: Some("etched"), settings: BTreeMap::new() };
+    service.add(text);
+    let environment = service.environment(load)?;
+    Invocation::from_command(service.command(&environment)?, environment)
+}
+
+fn load(path: &Path, is_optional: bool) -> Result<Environment, String> {
+    let environment = variables::load(path, is_optional)?;
+    if !path.exists() {
+        tracing::warn!(
+            "the unit specifies the optional file {}, which this machine does not have",
+            path.display()
+        );
+    }
+    Ok(environment)
 }
 
 /// Returns the drop-ins of a unit, in the order in which they apply.
@@ -124,7 +146,7 @@ impl Service<'_> {
         })
     }
 
-    fn environment(&self) -> Result<Environment, String> {
+    fn environment(&self, load: Load<'_>) -> Result<Environment, String> {
         let mut environment = Environment::new();
         if let [name] = &self.values("StateDirectory")?[..] {
             environment.insert("STATE_DIRECTORY".to_owned(), format!("/var/lib/{name}"));
@@ -138,13 +160,7 @@ impl Service<'_> {
             // skipped as a missing file.
             let is_optional = file.starts_with('-') && !file.contains(['*', '?', '[']);
             let path = Path::new(file.trim_start_matches('-'));
-            environment.extend(variables::load(path, is_optional)?);
-            if !path.exists() {
-                tracing::warn!(
-                    "the unit specifies the optional file {}, which this machine does not have",
-                    path.display()
-                );
-            }
+            environment.extend(load(path, is_optional)?);
         }
         for name in self.values("UnsetEnvironment")?.join(" ").split_whitespace() {
             environment.remove(name);

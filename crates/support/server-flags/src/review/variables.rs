@@ -13,7 +13,10 @@ use crate::text::decode_lossy;
 const BYTES_MAX: u64 = 1 << 20;
 
 /// Reads a text file. As in systemd and YAML, a line can end with LF, CR LF or CR.
-pub(super) fn read_text(path: &Path) -> Result<String, String> {
+///
+/// # Errors
+/// Why the file cannot be read.
+pub fn read_text(path: &Path) -> Result<String, String> {
     let mut bytes = Vec::new();
     let read =
         std::fs::File::open(path).and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes));

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! cluster.json   the plan: members, clients and CAs
+//! settings.env   the settings of all members, which only the operator edits
 //! manage.sh      the management script, which uses machine.sh and members.txt
 //! revisions.txt  the revisions that manage.sh has chosen for restores
 //! ca/            peer-N and client-N: the CAs, with their keys
@@ -22,6 +23,7 @@ use super::certificates::{self, CertInfo, CertPaths, Name};
 use super::files::{self, PUBLIC_MODE, SECRET_MODE, failure, io_error};
 use super::plan::{Client, FORMAT, Member, Plan, ROOT};
 use super::settings::{self, PASSWORD};
+use super::shared;
 use crate::Failure;
 
 const PLAN: &str = "cluster.json";
@@ -101,10 +103,13 @@ impl ClusterDir {
     /// or client for whose name `should_renew` returns true.
     pub(super) fn save(&self, should_renew: impl Fn(&str) -> bool) -> Result<(), Failure> {
         self.plan.check()?;
+        let shared_file = self.path.join(shared::FILE);
+        let own = settings::member_env(&self.plan, &self.plan.members[0]);
+        let shared = shared::read(&shared_file, &own)?;
         // Save the last member first, since it may be new. If its certificate cannot be issued, the other members'
         // settings must not refer to it.
         for member in self.plan.members.iter().rev() {
-            self.save_member(member, should_renew(&member.name))?;
+            self.save_member(member, &shared, should_renew(&member.name))?;
         }
         for client in self.plan.all_clients() {
             self.save_client(&client, should_renew(&client.name))?;
@@ -112,12 +117,20 @@ impl ClusterDir {
         for (name, text) in settings::procedures(&self.plan) {
             files::write(&self.path.join(name), PUBLIC_MODE, &text)?;
         }
+        if !files::exists(&shared_file) {
+            files::write(&shared_file, PUBLIC_MODE, shared::TEMPLATE)?;
+        }
         let text = serde_json::to_string_pretty(&self.plan)
             .expect("the plan contains only strings and numbers");
         files::write(&self.path.join(PLAN), PUBLIC_MODE, &(text + "\n"))
     }
 
-    fn save_member(&self, member: &Member, should_renew: bool) -> Result<(), Failure> {
+    fn save_member(
+        &self,
+        member: &Member,
+        shared: &str,
+        should_renew: bool,
+    ) -> Result<(), Failure> {
         let directory = self.member_dir(&member.name);
         // Client names cannot contain a space, so a member is never mistaken for a user.
         let common_name = format!("member {}", member.name);
@@ -142,14 +155,14 @@ impl ClusterDir {
             names.push(PASSWORD);
         }
         let variables = settings::member_env(&self.plan, member);
-        files::write(&directory.join("etched.env"), PUBLIC_MODE, &variables)?;
+        files::write(&directory.join("etched.env"), PUBLIC_MODE, &[shared, &variables].concat())?;
         let read = |name| files::read(&directory.join(name)).map(|text| (name, text));
         let mut contents: Vec<_> = names.into_iter().map(read).collect::<Result<_, _>>()?;
         contents.push(("ca-step", self.plan.ca_step().to_string()));
         files::write(
             &directory.join("install.sh"),
             SECRET_MODE,
-            &settings::installer(&contents, &variables),
+            &settings::installer(&contents, &variables, shared),
         )
     }
 

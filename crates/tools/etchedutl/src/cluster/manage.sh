@@ -12,10 +12,10 @@ usage() {
     cat >&2 <<END
 Usage: sh $self PROCEDURE
   start                        install the files, and start all members (a new, empty cluster if all were wiped)
-  install                      install changed files, without a restart
-  restart                      restart one member at a time
+  install                      install changed files and settings.env, without a restart
+  restart                      install settings.env, and restart one member at a time
   change-ca trust|sign|finish  run one step of a CA rotation
-  add NAME=HOST                add a member, and promote it
+  add NAME=HOST                add a member if its settings fit the cluster, and promote it
   remove NAME [--lost]         remove a member; with --lost, do not connect to its machine
   move NAME=HOST               tell the cluster the new address of a member
   restore FILE [BUMP]          replace all data with a snapshot, and raise its revision by BUMP
@@ -24,6 +24,7 @@ Usage: sh $self PROCEDURE
   require-tls                  after add-tls, refuse clients without TLS
 ETCHED_SSH is the command to use instead of ssh, or "local" for this machine.
 ETCHED_WAIT is the number of seconds to wait for a member (default: 300).
+ETCHED_CHECK_SETTINGS=no skips the checks of the settings on the machines.
 END
     exit 128
 }
@@ -121,7 +122,18 @@ step() {
     machine "$@" </dev/null
 }
 
-check_machine() { installer "$1" "check ${2:-}" || fail "the machine of $1 ($(host "$1")) is not ready."; }
+# check_settings NAME [--compare]: whether the member would start with the settings that install.sh would give it.
+# Without a line in settings.env, only a member that joins is checked.
+check_settings() {
+    [ "${ETCHED_CHECK_SETTINGS:-}" != no ] || return 0
+    if [ $# = 1 ] && grep -qx "shared=''" "$dir/members/$1/install.sh"; then return 0; fi
+    service=$(installer "$1" show) || return
+    printf '%s\n' "$service" | etchedutl cluster check-settings "$@" --dir "$dir" >&2
+}
+
+check_machine() {
+    { installer "$1" "check ${2:-}" && check_settings "$1"; } || fail "the machine of $1 ($(host "$1")) is not ready."
+}
 check_machines() { for each in $(members); do check_machine "$each" "${1:-}"; done; }
 
 # Fails if the machine knows of members that the cluster directory lacks. They would go on as a second cluster.
@@ -148,7 +160,7 @@ install_each() {
     failed_members=
     for each; do
         echo "$each: install"
-        installer "$each" || failed_members="$failed_members $each"
+        { check_settings "$each" && installer "$each"; } || failed_members="$failed_members $each"
     done
 }
 
@@ -314,6 +326,10 @@ install_files() {
 restart() {
     check_machines
     check_list
+    for name in $(members); do
+        echo "$name: settings"
+        installer "$name" settings
+    done
     # A member that an earlier run has left stopped comes first.
     for name in $(members); do machine "$name" start </dev/null; done
     for name in $(members); do
@@ -353,7 +369,8 @@ add() {
         has_key "$(host "$name")" "$dir"/removed/*/peer.key; then
         step "$name" retire
     fi
-    if ! installer "$name" 'check start'; then
+    # Even a learner can raise NOSPACE, so its settings are compared before it becomes one.
+    if ! { installer "$name" 'check start' && check_settings "$name" --compare; }; then
         # The other procedures would wait for a member that only the cluster directory has.
         [ -z "$is_new" ] || cluster_tool remove "$name"
         fail "the machine of $name is not ready."
@@ -567,6 +584,8 @@ trap 'exit 1' HUP INT TERM
 command -v etchedutl >/dev/null || fail "etchedutl is not installed."
 case $1 in start | install) ;; *) command -v etcdctl >/dev/null || fail "etcdctl is not installed." ;; esac
 case $wait_seconds in *[!0-9]*) fail "ETCHED_WAIT must be a number of seconds." ;; esac
+# Most procedures run an install.sh, so a mistake in settings.env must stop them before their first change.
+cluster_tool update
 case "$# $*" in
     '1 start') start_all ;;
     '1 install') install_files ;;

@@ -3,14 +3,17 @@
 //! ```text
 //! command ──changes──> plan (cluster.json) ──> directory ──> certificates, settings ──> files
 //! ```
-//! All files are derived from the plan and the private keys. The plan is saved last, so an interrupted command can be
-//! rerun. No command replaces or deletes a private key, or opens a network connection.
+//! All files are derived from the plan, `settings.env` and the private keys. The plan is saved last, so an interrupted
+//! command can be rerun. No command replaces or deletes a private key. Only `check-settings --compare` opens network
+//! connections.
 
 mod certificates;
 mod directory;
 mod files;
+mod joining;
 mod plan;
 mod settings;
+mod shared;
 #[cfg(test)]
 mod tests;
 
@@ -18,6 +21,7 @@ use std::path::Path;
 
 use etched_command_line::cobra::{Flag, ParsedArguments};
 use etched_command_line::flags;
+use etched_server_flags::review;
 use etched_status::shell_quote;
 
 use crate::Failure;
@@ -33,6 +37,8 @@ flags! {
     PEER_PORT = "peer-port", u32, "2380", "Port on which members serve their peers";
     FINISH = "finish", bool, "",
         "Once the cluster is running, update the settings so that a member that loses its data does not restart empty and vote. Takes no member arguments";
+    COMPARE = "compare", bool, "",
+        "Also compare the settings with those of the other, running members, and fail if they would harm the cluster";
     NO_USER = "no-user", bool, "",
         "Omit the user name from the certificate, for a client that logs in with a password";
 }
@@ -46,12 +52,14 @@ enum Action {
     AddClient,
     AddMember,
     ChangeCa,
+    CheckSettings,
     Init,
     List,
     MoveMember,
     NewToken,
     Remove,
     Renew,
+    Update,
 }
 
 pub(crate) const CLUSTER: Command = Command {
@@ -73,6 +81,12 @@ pub(crate) const CLUSTER: Command = Command {
             "Replace both CAs in three steps",
             &[DIR.spec],
             |args| run(Action::ChangeCa, args),
+        ),
+        Command::new(
+            "check-settings <name>",
+            "Check the settings that a member's machine would have",
+            &[DIR.spec, COMPARE.spec],
+            |args| run(Action::CheckSettings, args),
         ),
         Command::new(
             "init <name>=<host>[,<host>...]...",
@@ -106,6 +120,12 @@ pub(crate) const CLUSTER: Command = Command {
             "Renew certificates without changing their keys",
             &[DIR.spec, RENEWED_DAYS.spec],
             |args| run(Action::Renew, args),
+        ),
+        Command::new(
+            "update",
+            "Write the scripts again, with the current settings.env",
+            &[DIR.spec],
+            |args| run(Action::Update, args),
         ),
     ],
     ..Command::group(
@@ -141,6 +161,8 @@ fn run(action: Action, args: &ParsedArguments) -> Result<String, Failure> {
         (Action::ChangeCa, [step]) => change_ca(open()?, step),
         (Action::NewToken, []) => new_token(open()?),
         (Action::List, []) => list(&open()?, format),
+        (Action::Update, []) => update(&open()?),
+        (Action::CheckSettings, [name]) => check_settings(&open()?, name, args.get(&COMPARE)),
         _ => Err(Failure::Positionals),
     }?;
     let notes = missing.iter().filter(|key| files::exists(key)).map(|key| {
@@ -196,6 +218,24 @@ fn finish_init(mut directory: ClusterDir) -> Result<String, Failure> {
     directory.plan.has_started = true;
     directory.save(|_| false)?;
     Ok("Run each member's install.sh on its machine. No restart is needed.\n".to_owned())
+}
+
+fn update(directory: &ClusterDir) -> Result<String, Failure> {
+    directory.save(|_| false)?;
+    let script = shell_quote(&directory.path.join("manage.sh"));
+    Ok(format!("To bring changed settings into effect, run: sh {script} restart\n"))
+}
+
+/// Reads the output of `install.sh show` from standard input.
+fn check_settings(directory: &ClusterDir, name: &str, compare: bool) -> Result<String, Failure> {
+    directory.plan.require(&[name.to_owned()])?;
+    let config = review::read_text(Path::new("/dev/stdin"))
+        .and_then(|service| review::config_of_service(&service))
+        .map_err(|reason| Failure::Failed(format!("the settings of {name}: {reason}")))?;
+    match compare {
+        true => joining::compare(directory, name, &config.shared_settings()),
+        false => Ok(String::new()),
+    }
 }
 
 /// Returns the shell command that installs a member's files and starts the member.

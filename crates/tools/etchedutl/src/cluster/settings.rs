@@ -6,6 +6,7 @@ use etched_status::shell_quote;
 
 use super::certificates::CertPaths;
 use super::plan::{Member, Plan};
+use super::shared::PACKAGED;
 
 /// The name of the file that holds root's initial password.
 pub(super) const PASSWORD: &str = "root-password";
@@ -56,14 +57,18 @@ pub(super) fn client_env(plan: &Plan, trusted: &Path, identity: &CertPaths) -> S
     variables.map(|(name, value)| format!("export ETCDCTL_{name}={value}\n")).concat()
 }
 
-/// Returns the script that installs `files`, given as names and contents, and the environment variables.
-pub(super) fn installer(files: &[(&str, String)], variables: &str) -> String {
+/// Returns the script that installs `files`, given as names and contents, the member's environment variables, and
+/// those of all members.
+pub(super) fn installer(files: &[(&str, String)], variables: &str, shared: &str) -> String {
     let line = |(name, text): &(&str, String)| {
         format!("    \"$1\" {name} {}\n", shell_quote(&text.trim_end()))
     };
     let files = files.iter().map(line).collect::<String>();
-    let variables = shell_quote(&variables.trim_end());
-    let contents = format!("each_file() {{\n{files}}}\nvariables={variables}\n");
+    let [variables, shared, packaged] =
+        [variables, shared, PACKAGED].map(|lines| shell_quote(&lines.trim_end()));
+    let contents = format!(
+        "each_file() {{\n{files}}}\nvariables={variables}\nshared={shared}\npackaged={packaged}\n"
+    );
     include_str!("install.sh").replacen("# CONTENTS\n", &contents, 1)
 }
 

@@ -83,3 +83,13 @@ pub(super) fn names(members: &[&Member]) -> String {
 pub(super) fn sentences(all: impl IntoIterator<Item = String>) -> String {
     all.into_iter().collect::<Vec<_>>().join(" ")
 }
+
+/// Like [`sentences`], for a list whose length clients decide.
+pub(super) fn listed(all: impl ExactSizeIterator<Item = String>) -> String {
+    /// Further sentences are only counted.
+    const SENTENCES_MAX: usize = 10;
+    let more = all.len().saturating_sub(SENTENCES_MAX);
+    sentences(
+        all.take(SENTENCES_MAX).chain((more > 0).then(|| format!("{more} more are not shown."))),
+    )
+}

@@ -1,13 +1,16 @@
 //! Builds the report from an observation. Each submodule contains the rules for one subject.
 
 mod certificates;
+mod clients;
 mod commands;
 mod exported;
 mod facts;
 mod links;
 mod members;
 mod packet_loss;
+mod prefixes;
 mod quorum;
+mod settings;
 mod space;
 mod speed;
 mod stability;
@@ -33,7 +36,10 @@ pub fn diagnose(cluster: &Cluster) -> Report {
         stability::findings,
         speed::findings,
         space::findings,
+        prefixes::findings,
         certificates::findings,
+        clients::findings,
+        settings::findings,
         quorum::risks,
         members::repairs,
         members::shared_url,
@@ -115,6 +121,7 @@ pub(crate) fn is_working(cluster: &Cluster) -> bool {
             && !packet_loss::has_lost_segments(probe)
             && !speed::may_have_slow_disk(probe)
             && !probe.has_stuck_proposals()
+            && !probe.awaits_details()
             && cluster.leader().is_some_and(|id| id == member.id() || probe.hears(id))
     };
     cluster.members.iter().all(is_quiet)
@@ -152,6 +159,7 @@ fn row(cluster: &Cluster, member: &Member, state: State<'_>) -> Row {
         lag: cluster.lag(member),
         server: probe.scrape().map(|scrape| if scrape.is_etched() { "etched" } else { "etcd" }),
         version: probe.version().map(printable),
+        release: probe.details.description.received().map(|found| printable(&found.release)),
         used_bytes: probe.used_bytes(),
         quota_bytes: probe.quota_bytes(),
         free_bytes: probe.free_bytes(),

@@ -2,13 +2,13 @@
 
 use super::commands::on_machine;
 use super::facts::Facts;
+use super::prefixes;
 use crate::cluster::Member;
-use crate::probe::Probe;
+use crate::probe::{Probe, QUOTA_SHARE_MAX};
 use crate::report::Severity::{Note, Warning};
 use crate::report::{Condition, Finding};
 use crate::text::size;
 
-const QUOTA_SHARE_MAX: f64 = 0.8;
 const FREE_BYTES_MIN: u64 = 500_000_000;
 /// An uncompacted history is reported once it reaches this share of the quota, or this many revisions.
 const HISTORY_SHARE_MAX: f64 = 0.25;
@@ -59,7 +59,7 @@ fn no_space(facts: &Facts<'_>, finding: Finding, member: &Member, witness: &Memb
     // NOSPACE, because etcdctl disarms all alarms at once, including CORRUPT.
     let should_disarm =
         !probe.is_etched() && facts.cluster.alarms().iter().all(|(_, name)| name == "NOSPACE");
-    let is_below_quota = probe.quota_bytes().is_some() && share(probe) < QUOTA_SHARE_MAX;
+    let is_below_quota = probe.quota_bytes().is_some() && probe.quota_share() < QUOTA_SHARE_MAX;
     let (advice, command) = match is_below_quota {
         true if should_disarm => (DISARM, facts.at_cluster(Some(witness), "etcdctl alarm disarm")),
         true => (BELOW, on_machine(member, "df -h")),
@@ -69,9 +69,10 @@ fn no_space(facts: &Facts<'_>, finding: Finding, member: &Member, witness: &Memb
         true => "",
         false => " If the alarm remains after space is freed, disarm it.",
     };
-    finding
+    let finding = finding
         .evidence(format!("{} This is reported by {}.", usage(probe), probe.url))
-        .advise(format!("{advice}{rest}"), command)
+        .advise(format!("{advice}{rest}"), command);
+    prefixes::with_largest(facts, finding)
 }
 
 pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
@@ -90,19 +91,19 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
     findings.extend(cluster.responding().filter_map(|member| fragmented(facts, member)));
     // Report only the fullest member, since all members hold the same data. Report nothing without a quorum, because a
     // compaction requires one.
-    let fullest = cluster.responding().max_by(|a, b| share(&a.probe).total_cmp(&share(&b.probe)));
+    let fullest =
+        cluster.responding().max_by(|a, b| a.probe.quota_share().total_cmp(&b.probe.quota_share()));
     let Some(member) = fullest.filter(|_| facts.commits() != Some(false)) else { return findings };
-    if share(&member.probe) > QUOTA_SHARE_MAX && cluster.alarms().is_empty() {
+    if member.probe.quota_share() > QUOTA_SHARE_MAX && cluster.alarms().is_empty() {
         let (advice, command) = shrink(facts, member, "");
         let predicate = format!(
             "has reached {:.0} % of its quota; at 100 % the cluster refuses writes",
-            100.0 * share(&member.probe)
+            100.0 * member.probe.quota_share()
         );
-        findings.push(
-            Finding::for_member(Condition::QuotaNear, member, &predicate)
-                .evidence(usage(&member.probe))
-                .advise(advice, command),
-        );
+        let finding = Finding::for_member(Condition::QuotaNear, member, &predicate)
+            .evidence(usage(&member.probe))
+            .advise(advice, command);
+        findings.push(prefixes::with_largest(facts, finding));
     }
     findings.extend(no_compaction(facts, member));
     findings
@@ -141,10 +142,14 @@ fn no_compaction(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
             && (started_recently || is_recent("etcd_debugging_mvcc_db_compaction_last"));
     // etcd does not report its retention period, and first compacts only after that period has elapsed.
     let may_be_retained =
-        is_enabled.is_none() && started_recently && share(probe) <= QUOTA_SHARE_MAX;
-    let is_large = kept_revisions >= HISTORY_REVISIONS_MAX || share(probe) >= HISTORY_SHARE_MAX;
-    let severity =
-        if is_enabled.is_some() || share(probe) >= HISTORY_SHARE_MAX { Warning } else { Note };
+        is_enabled.is_none() && started_recently && probe.quota_share() <= QUOTA_SHARE_MAX;
+    let is_large =
+        kept_revisions >= HISTORY_REVISIONS_MAX || probe.quota_share() >= HISTORY_SHARE_MAX;
+    let severity = if is_enabled.is_some() || probe.quota_share() >= HISTORY_SHARE_MAX {
+        Warning
+    } else {
+        Note
+    };
     let advice = match is_enabled {
         Some(_) => {
             "Automatic compaction is off. Set --auto-compaction-retention on all members, for example to 8h."
@@ -183,6 +188,7 @@ fn shrink(facts: &Facts<'_>, member: &Member, suffix: &str) -> (&'static str, St
                            first. To keep the history, raise --quota-backend-bytes instead.";
     const DELETE: &str =
         "The history is compacted. Delete keys and compact again, or raise --quota-backend-bytes.";
+    const CURRENT: &str = "There is little history to discard. Delete keys and compact, or raise --quota-backend-bytes.";
     const DEFRAGMENT: &str = "Defragment all members; each one pauses while it is defragmented. If that is not \
                               enough, delete keys and compact first, or raise --quota-backend-bytes.";
     const RAISE: &str = "Another member has a larger quota, which leaves enough room. Give all members the same \
@@ -194,10 +200,17 @@ fn shrink(facts: &Facts<'_>, member: &Member, suffix: &str) -> (&'static str, St
             .quota_bytes()
             .zip(probe.quota_bytes())
             .is_some_and(|(quota, own_quota)| quota > own_quota)
-            && share(&other.probe) < QUOTA_SHARE_MAX
+            && other.probe.quota_share() < QUOTA_SHARE_MAX
     };
     if facts.cluster.responding().any(has_room) {
         return (RAISE, facts.at_all_members(member, "etcdctl endpoint status -w table"));
+    }
+    // Discarding the history is not worth it if that frees less than a twentieth.
+    if probe.is_etched()
+        && let Some(total) = prefixes::usage(facts).and_then(|usage| usage.total.as_ref())
+        && total.history_bytes < total.current_bytes / 20
+    {
+        return (CURRENT, facts.at_cluster(Some(member), "etchedutl du"));
     }
     let in_use = member.status().map(|status| status.db_size_in_use as f64);
     // etcd counts the free pages of its database file towards the quota. If less than half of the quota is actually in
@@ -217,13 +230,6 @@ fn shrink(facts: &Facts<'_>, member: &Member, suffix: &str) -> (&'static str, St
             (DEFRAGMENT, facts.at_all_members(member, &format!("etcdctl defrag{suffix}")))
         }
     }
-}
-
-fn share(probe: &Probe) -> f64 {
-    probe
-        .used_bytes()
-        .zip(probe.quota_bytes())
-        .map_or(0.0, |(used, quota)| used as f64 / quota as f64)
 }
 
 fn usage(probe: &Probe) -> String {

@@ -3,6 +3,7 @@
 use super::facts::{Facts, names};
 use super::stability;
 use crate::cluster::{MEMBERS_MAX, Member};
+use crate::details::Answer;
 use crate::probe::Probe;
 use crate::report::Unseen;
 use crate::state::State;
@@ -47,6 +48,19 @@ pub(super) fn list(facts: &Facts<'_>) -> Vec<Unseen> {
             |probe| !probe.is_etched(),
             "Damage to the data",
             "etcd's database has no checksums, and this check compares no hashes",
+        ),
+        optional(
+            |probe| matches!(probe.details.description, Answer::Unsupported),
+            "The release, settings other than the quota, and connected clients",
+            "etcd, and etched up to 0.1.4, do not report them",
+        ),
+        optional(
+            |probe| match &probe.details.clients {
+                Answer::Received(sample) => !sample.only_user.is_empty(),
+                answer => matches!(answer, Answer::Denied),
+            },
+            "Other users' client certificates and prefix quotas",
+            "they need a user with the root role",
         ),
         optional(
             |probe| probe.is_etched() && probe.free_bytes().is_none(),
@@ -96,8 +110,11 @@ fn missing(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<Strin
              --listen-client-http-urls, add that URL, or one of its --listen-metrics-urls, to --endpoints.",
             probe.url
         ))
-    } else {
+    } else if state == State::Running {
         let reason = probe.list_error.as_deref().unwrap_or("no linearizable read has completed");
-        (state == State::Running).then(|| format!("Whether {name} is serving: {reason}."))
+        Some(format!("Whether {name} is serving: {reason}."))
+    } else {
+        let reason = probe.details.outstanding()?;
+        Some(format!("The settings, prefix quotas or client certificates of {name}: {reason}."))
     }
 }

@@ -23,13 +23,16 @@ use tokio::time::Instant as Deadline;
 use tonic::{Code, Status};
 
 use super::read_pool::on_read_pool;
+use crate::activity::{Access, Parties};
+use crate::state::memory::SMALL_BYTES;
 use crate::state::{Api, ClientCounters, Frontend};
 use call_guard::CallGuard;
 use etched_net::budget::{Account, Charge};
 use etched_net::grpc::{self, Body, Encoding, Framed, GrpcRequestBody, MessageReader, Method};
-use etched_net::origin::{CallContext, CallerResolver};
+use etched_net::origin::{CallContext, CallerId, CallerResolver};
 use intake::RequestMemory;
-use slow::{PendingRequest, SlowRequest};
+use slow::SlowRequest;
+use trace::PendingRequest;
 
 pub(super) mod call_guard;
 pub(super) mod held;
@@ -37,6 +40,7 @@ pub(crate) mod intake;
 pub(super) mod phase_bound;
 pub(super) mod redirect;
 pub(super) mod slow;
+mod trace;
 pub(super) mod traced;
 
 use redirect::{Client, Redirects};
@@ -65,6 +69,8 @@ pub struct ConnectionInfo {
     pub requests: ClientCounters,
     /// Determines the caller ID of each call, which is used for fair queueing and memory accounting.
     pub origins: CallerResolver,
+    /// The names of the connection's client, for samples and the log.
+    pub(crate) parties: Parties,
     /// Tracks whether the connection is being closed to redirect the client to other members.
     pub redirects: Redirects,
     /// Becomes true when the server stops.
@@ -97,16 +103,29 @@ pub(super) struct Call {
 }
 
 impl Call {
-    /// Attributes the call to the user with these credentials, for fair queueing.
+    /// Attributes the call to the user with these credentials, for fair queueing and for samples.
     pub(super) fn with_credentials(mut self, credentials: &Credentials) -> Self {
-        // These streams need no permits.
         let member = &self.frontend.latest().member;
-        if !matches!(self.method, Method::Watch | Method::LeaseKeepAlive)
-            && member.auth.is_enabled()
-        {
-            let name = || member.authorizer.caller(credentials).ok().map(|user| user.username);
-            let user = || name().filter(|name| !name.is_empty());
-            self.context.caller = self.connection.origins.caller(credentials, user);
+        if !member.auth.is_enabled() {
+            return self;
+        }
+        let parties = &self.connection.parties;
+        let user = || {
+            let has_user =
+                credentials.token().is_some() || credentials.certificate_user().is_some();
+            let name = has_user.then(|| member.authorizer.caller_name(credentials));
+            let name = name.filter(|name| !name.is_empty())?;
+            parties.set_user(name.clone());
+            Some(name)
+        };
+        let caller = self.connection.origins.caller(credentials, user);
+        // The resolver remembers only the most recent credentials, so their user is the one that was set last.
+        if let (CallerId::User(_), Some(party)) = (caller, parties.user()) {
+            self.guard.party = party;
+        }
+        // These streams need no permits.
+        if !matches!(self.method, Method::Watch | Method::LeaseKeepAlive) {
+            self.context.caller = caller;
         }
         self
     }
@@ -163,10 +182,10 @@ impl Call {
             // Boxed to keep the call's future small.
             None => Box::pin(self.admit(&body)).await?,
         };
-        let request = PendingRequest::begin(body.clone());
+        let request = self.guard.pending.get_or_init(|| PendingRequest::begin(body.clone()));
         let result = loop {
             let run = api.run;
-            match handler.clone()(api, context, body.clone()).await {
+            match request.time(handler.clone()(api, context, body.clone())).await {
                 Err(_) if self.frontend.has_restarted(run) && is_repeatable(self.method, &body) => {
                     api = Box::pin(self.admit(&body)).await?;
                 }
@@ -176,7 +195,7 @@ impl Call {
                 result => break result,
             }
         };
-        let result = self.log_outcome(request, result);
+        let result = self.log_outcome(request, &body, result);
         match (result?, self.encoding) {
             (message, Encoding::Identity) => Ok(message),
             // A large message was already compressed under its memory permit.
@@ -210,18 +229,28 @@ impl Call {
         Err(status)
     }
 
-    /// Logs a slow or audited request. The arguments are passed by value, because the call's future would otherwise
-    /// reserve space for them.
+    /// Counts the outcome, and logs a slow or audited request. The result is passed by value, because the call's future
+    /// would otherwise reserve space for it.
     fn log_outcome(
         &self,
-        request: PendingRequest,
+        pending: &PendingRequest,
+        body: &Bytes,
         result: Result<Framed, Status>,
     ) -> Result<Framed, Status> {
-        let method = self.method;
-        let remote = self.connection.remote;
-        if let Some((took, body)) = request.slower_than(self.frontend.config.slow_request_time()) {
+        let (method, party) = (self.method, &*self.guard.party);
+        let took = pending.answered();
+        // A sample waits on purpose.
+        if took > self.frontend.config.slow_request_time() && method != Method::Sample {
             let member = &*self.frontend.latest().member;
-            SlowRequest { member, method, remote, request: body, took, result: &result }.report();
+            let request = body.clone();
+            SlowRequest { member, method, party, request, took, result: &result }.report();
+        }
+        let windows = &self.frontend.activity.windows;
+        if let Ok(response) = &result
+            && windows.is_any_open()
+        {
+            let accesses = Access::of_call(method, body, response);
+            windows.accessed(&self.frontend.latest().member.authorizer, party, &accesses);
         }
         self.guard.on_response(&result);
         result
@@ -291,19 +320,28 @@ impl Call {
         MessageReader::new(request.into_body(), self.encoding, limit)
     }
 
-    pub(super) fn finish(self, result: Result<Framed, Status>) -> Response<Body> {
+    pub(super) fn finish(mut self, result: Result<Framed, Status>) -> Response<Body> {
         match result {
             Ok(message) => {
                 self.frontend.record_sent(self.method, 1, message.len());
+                // Only a large response can become slow while it is sent.
+                let is_timed = message.len() > SMALL_BYTES || self.guard.is_slow();
+                let trace = if is_timed { self.guard.take_trace(Code::Ok) } else { None };
                 self.guard.finish(Code::Ok);
-                let message = match message {
-                    Framed::Whole(bytes) => {
-                        self.frontend.memory.count_unsent(self.context.caller, bytes).into()
+                let (memory, caller) = (&self.frontend.memory, self.context.caller);
+                let respond = |message| grpc::unary(message, self.encoding, self.deadline);
+                match (message, trace) {
+                    (Framed::Whole(bytes), None) => {
+                        respond(memory.count_unsent(caller, bytes).into())
+                    }
+                    (Framed::Whole(bytes), Some(trace)) => {
+                        respond(memory.hold_until_sent(caller, bytes, trace).into())
                     }
                     // A large message already holds a memory permit.
-                    large @ Framed::Large(_) => large,
-                };
-                grpc::unary(message, self.encoding, self.deadline)
+                    (large, trace) => {
+                        respond(large).map(|body| trace::hold_until_sent(body, trace))
+                    }
+                }
             }
             Err(status) => {
                 let mut response = grpc::error(&status);

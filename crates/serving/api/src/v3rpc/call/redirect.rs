@@ -353,7 +353,7 @@ const fn is_about_this_member(method: Method) -> bool {
             | Method::HealthCheck
             | Method::HealthList
             | Method::HealthWatch
-    )
+    ) || method.is_extension()
 }
 
 fn is_local_read(method: Method, body: &Bytes) -> bool {

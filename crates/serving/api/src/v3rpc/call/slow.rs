@@ -2,11 +2,7 @@
 //!
 //! A fast request incurs no logging cost. Keys are truncated and quoted, and values are logged only by size.
 
-use std::cell::RefCell;
-use std::marker::PhantomData;
-use std::net::SocketAddr;
-use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use etched_member::state::member::MemberState;
@@ -17,68 +13,14 @@ use etched_proto::text;
 use prost::Message as _;
 use tonic::Status;
 
+use crate::activity::Party;
 use etched_net::grpc::{Framed, Method, PREFIX_LEN};
-
-thread_local! {
-    /// The requests in progress on this network thread. Storing them here keeps the futures of the calls small.
-    static IN_FLIGHT: RefCell<InFlightRequests> = const {
-        RefCell::new(InFlightRequests { requests: Vec::new(), free: Vec::new() })
-    };
-}
-
-/// The requests and their start times.
-struct InFlightRequests {
-    requests: Vec<Option<(Instant, Bytes)>>,
-    free: Vec<u32>,
-}
-
-/// A request in progress. It must stay on its thread.
-pub(crate) struct PendingRequest {
-    slot: u32,
-    _thread: PhantomData<Rc<()>>,
-}
-
-impl PendingRequest {
-    pub(crate) fn begin(request: Bytes) -> Self {
-        let slot = IN_FLIGHT.with_borrow_mut(|slots| {
-            let slot = slots.free.pop().unwrap_or_else(|| {
-                slots.requests.push(None);
-                u32::try_from(slots.requests.len() - 1)
-                    .expect("fewer than 2^32 requests are in flight")
-            });
-            slots.requests[slot as usize] = Some((Instant::now(), request));
-            slot
-        });
-        Self { slot, _thread: PhantomData }
-    }
-
-    /// If the request has taken longer than `slow_request_time`, returns its duration and its message.
-    pub(crate) fn slower_than(&self, slow_request_time: Duration) -> Option<(Duration, Bytes)> {
-        IN_FLIGHT.with_borrow(|slots| {
-            let (began, request) = slots.requests[self.slot as usize].as_ref()?;
-            let took = began.elapsed();
-            (took > slow_request_time).then(|| (took, request.clone()))
-        })
-    }
-}
-
-impl Drop for PendingRequest {
-    fn drop(&mut self) {
-        // Thread-locals may already be destroyed if the thread is exiting.
-        let _ = IN_FLIGHT.try_with(|slots| {
-            let mut slots = slots.borrow_mut();
-            slots.requests[self.slot as usize] = None;
-            slots.free.push(self.slot);
-        });
-    }
-}
 
 /// A slow request to log.
 pub(crate) struct SlowRequest<'a> {
     pub(crate) member: &'a MemberState,
     pub(crate) method: Method,
-    /// The address of the client. None for a unix socket.
-    pub(crate) remote: Option<SocketAddr>,
+    pub(crate) party: &'a Party,
     /// The message as the client sent it.
     pub(crate) request: Bytes,
     pub(crate) took: Duration,
@@ -134,6 +76,7 @@ impl SlowRequest<'_> {
             request = self.content(),
             response,
             error,
+            user = self.party.log_name(),
             "apply request took too long"
         );
     }
@@ -141,11 +84,12 @@ impl SlowRequest<'_> {
     fn report_request(&self) {
         let stats = self.stats();
         let method = self.method;
-        let remote = self.remote.map(|remote| remote.to_string());
+        let remote = self.party.address.map(|remote| remote.to_string());
         let has_stats = stats.request_count >= 0;
         tracing::warn!(
             "time spent" = ?self.took,
             remote = remote.unwrap_or_default(),
+            user = self.party.log_name(),
             "response type" = %format!("/{}", method.path()),
             "request count" = stats.request_count,
             "request size" = stats.request_bytes,

@@ -96,7 +96,8 @@ impl AuthService {
             }
             _ => 0,
         };
-        Ok(self.writes.execute(self.context, credentials, kind, body, work).await?)
+        let body = Bytes::copy_from_slice(body);
+        self.writes.execute(self.context, credentials, kind, &body, work).await
     }
 
     /// Proposes the client's request, for methods whose response is only a header.

@@ -19,11 +19,12 @@ use etched_mvcc::{RangeResult, Reader, check};
 use etched_permissions::Action;
 use etched_proto::as_go::Malformed;
 use etched_proto::raw::{RawRangeResponse, RawTxnResponse};
-use etched_proto::{etcdserverpb as pb, txn};
+use etched_proto::{etcdserverpb as pb, quotas, txn};
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::write::Write;
+use crate::admission::quotas::touches_key;
 use crate::state::memory::{LARGE_BYTES, SMALL_BYTES};
 use crate::state::{Api, Frontend};
 use crate::v3rpc::call::{malformed, rewrite_like_etcd};
@@ -215,9 +216,11 @@ pub(crate) fn put<W: HasCredentials>(
     let admitted =
         checked.and_then(|()| Ok(api.member.space.check_quota(quota::put_cost(request))?));
     let estimate = Estimator::quick(&api.member.reader).put(request);
+    let touches_quotas = request.key == quotas::KEY;
     async move {
         admitted?;
-        Write { context, kind: RequestKind::Put, body, estimate }.run(api, credentials).await
+        let write = Write { context, kind: RequestKind::Put, body, estimate, touches_quotas };
+        write.run(api, credentials).await
     }
 }
 
@@ -231,11 +234,13 @@ pub(crate) async fn delete_range(
     check::delete_range(&request).map_err(status)?;
     normalise(&api.member.config, &api.member.cluster, &request, &mut body);
     let estimate = Estimator::quick(&api.member.reader).delete(&request);
+    let touches_quotas = request.key == quotas::KEY;
     let _guard = match api.member.space.admit_deletion(&request)? {
         true => Some(Box::pin(api.member.space.measure_deletions(vec![request])).await?),
         false => None,
     };
-    Write { context, kind: RequestKind::DeleteRange, body, estimate }.run(api, credentials).await
+    let write = Write { context, kind: RequestKind::DeleteRange, body, estimate, touches_quotas };
+    write.run(api, credentials).await
 }
 
 /// Re-encodes a request as etcd would for its raft log. etcd 3.5 and 3.6 interpret other encodings differently: they
@@ -276,25 +281,32 @@ pub(crate) fn txn<W: HasCredentials>(
 ) -> impl Future<Output = Result<Framed, Status>> + use<W> {
     let checked = check_txn(&api.member, &mut body);
     async move {
-        let (_guard, estimate) = match checked? {
+        let (large_deletions, estimate, touches_quotas) = match checked? {
             CheckedTxn::Reads(request) => {
                 return Box::pin(read_only_txn(api, context, request, credentials)).await;
             }
-            CheckedTxn::DeletesMany(keys, estimate) => {
-                (Some(Box::pin(api.member.space.measure_deletions(keys)).await?), estimate)
+            CheckedTxn::Writes { large_deletions, estimate, touches_quotas } => {
+                (large_deletions, estimate, touches_quotas)
             }
-            CheckedTxn::Writes(estimate) => (None, estimate),
         };
-        Write { context, kind: RequestKind::Txn, body, estimate }.run(api, credentials).await
+        let _guard = match large_deletions.is_empty() {
+            true => None,
+            false => Some(Box::pin(api.member.space.measure_deletions(large_deletions)).await?),
+        };
+        let write = Write { context, kind: RequestKind::Txn, body, estimate, touches_quotas };
+        write.run(api, credentials).await
     }
 }
 
 /// A validated transaction, classified by how it must be served.
 enum CheckedTxn {
     Reads(Box<pb::TxnRequest>),
-    /// A write whose deletions must be measured before it is proposed.
-    DeletesMany(Vec<pb::DeleteRangeRequest>, Estimate),
-    Writes(Estimate),
+    Writes {
+        /// The deletions that must be measured before the transaction is proposed.
+        large_deletions: Vec<pb::DeleteRangeRequest>,
+        estimate: Estimate,
+        touches_quotas: bool,
+    },
 }
 
 /// Validates a transaction, and checks it against the quota.
@@ -314,11 +326,7 @@ fn check_txn(member: &MemberState, body: &mut Bytes) -> Result<CheckedTxn, Statu
         Ok::<_, Error>(())
     })?;
     let estimate = Estimator::quick(&member.reader).txn(&request);
-    Ok(if large_deletions.is_empty() {
-        CheckedTxn::Writes(estimate)
-    } else {
-        CheckedTxn::DeletesMany(large_deletions, estimate)
-    })
+    Ok(CheckedTxn::Writes { large_deletions, estimate, touches_quotas: touches_key(&request) })
 }
 
 async fn read_only_txn(

@@ -13,12 +13,14 @@ use etched_member::cluster::leader::{self, rights};
 use etched_member::leases::table::Leases;
 use etched_member::lifecycle::Lifecycle;
 use etched_member::raft::interface::handle::RaftHandle;
+use etched_member::state::clock;
 use etched_member::state::reads::Reads;
 use etched_permissions::{Action, Caller, LeaseKeys};
 use etched_proto::etcdserverpb as pb;
 use prost::Message;
 use tonic::Status;
 
+use crate::activity::Party;
 use crate::state::{Api, Frontend, limits};
 use crate::v3rpc::read_pool::on_read_pool;
 use crate::v3rpc::responses::buffered_response::{self, Reservation};
@@ -33,7 +35,14 @@ const INLINE_LEASES_MAX: usize = 1000;
 /// Bytes of memory for each lease of a list.
 const LISTED_BYTES: usize = 16;
 
-/// `asked_before` is the number of earlier grants on the same connection.
+/// Who asks for a lease.
+#[derive(Clone)]
+pub(crate) struct Grantee {
+    pub(crate) party: Arc<Party>,
+    /// The number of earlier grants on the same connection.
+    pub(crate) asked_before: u32,
+}
+
 pub(crate) async fn grant(
     frontend: Arc<Frontend>,
     api: Arc<Api>,
@@ -41,7 +50,7 @@ pub(crate) async fn grant(
     mut request: pb::LeaseGrantRequest,
     mut body: Bytes,
     credentials: Credentials,
-    asked_before: u32,
+    Grantee { party, asked_before }: Grantee,
 ) -> Result<Framed, Status> {
     api.member.space.check_quota(quota::LEASE_COST)?;
     let api = frontend.authorize_proposal(api, &credentials, Action::Authenticated).await?;
@@ -53,6 +62,7 @@ pub(crate) async fn grant(
     let outcome =
         api.writes.execute(context, &credentials, RequestKind::LeaseGrant, &body, 0).await?;
     let ApplyResponse::LeaseGranted { id, ttl } = outcome.result? else { return Err(mismatch()) };
+    api.activity.renewers.add(&party, false, clock::now(), [(id, ttl)]);
     let header = Some(api.member.raft.header(outcome.revision));
     respond(&pb::LeaseGrantResponse { header, id, ttl, error: String::new() })
 }

@@ -24,6 +24,7 @@ use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, k
 use tonic::Status;
 
 use super::kv::{read_buffered, status};
+use crate::activity::{Access, Party};
 use crate::state::{Api, Frontend};
 use crate::v3rpc::call::Call;
 use crate::v3rpc::read_pool::{on_read_pool, on_read_pool_with_cost};
@@ -48,13 +49,17 @@ pub(crate) async fn range_stream(
         check::range_stream(&message).map_err(status)?;
         spans::range_stream(&message);
         let open = |api| open(&call.frontend, api, call.context, message.clone(), &credentials);
-        call.frontend.across_restarts(open).await?
+        let messages = call.frontend.across_restarts(open).await??;
+        let is_counted = call.frontend.activity.windows.is_any_open();
+        Ok((messages, is_counted.then(|| (Arc::clone(&call.guard.party), Access::read(&message)))))
     };
     match call.with_deadline(admitted).await {
-        Ok(messages) => {
+        Ok((messages, counted)) => {
             let Call { frontend, encoding, deadline, guard, .. } = call;
             let position = MessagePosition::default();
-            guard.stream(Messages { frontend, messages, position }, encoding, deadline)
+            let messages = Messages { frontend, messages, position, counted };
+            messages.count(1, 0);
+            guard.stream(messages, encoding, deadline)
         }
         Err(status) => call.finish(Err(status)),
     }
@@ -245,6 +250,18 @@ struct Messages {
     frontend: Arc<Frontend>,
     messages: Receiver,
     position: MessagePosition,
+    /// The caller and the range, if a sample was being taken when the stream began.
+    counted: Option<(Arc<Party>, Access)>,
+}
+
+impl Messages {
+    fn count(&self, reads: u64, bytes: usize) {
+        if let Some((party, range)) = &self.counted {
+            let api = self.frontend.latest();
+            let accesses = [range.clone().with_bytes(reads, bytes)];
+            api.activity.windows.accessed(&api.member.authorizer, party, &accesses);
+        }
+    }
 }
 
 impl ChunkSource for Messages {
@@ -257,6 +274,7 @@ impl ChunkSource for Messages {
             Some(Ok(message)) => {
                 let messages_started = self.position.advance(&message);
                 self.frontend.record_sent(Method::RangeStream, messages_started, message.len());
+                self.count(0, message.len());
                 Some(Ok(message))
             }
             Some(Err(status)) => Some(Err(status)),

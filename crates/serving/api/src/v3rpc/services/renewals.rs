@@ -20,6 +20,7 @@ use etched_member::auth::callers::Authorizer;
 use etched_member::leases::stream::{Renewals, Renewed};
 use etched_member::lifecycle::{Impairment, Lifecycle, Phase};
 use etched_member::spans;
+use etched_member::state::clock;
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 use etched_permissions::Action;
@@ -30,6 +31,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
+use crate::activity::Party;
 use crate::state::Frontend;
 use crate::v3rpc::call::intake;
 use crate::v3rpc::call::redirect::Client;
@@ -49,8 +51,8 @@ const RENEWAL_BYTES: usize = 384;
 const STOP_GRACE: Duration = Duration::from_millis(300);
 
 /// What is known about the client of a stream.
-#[derive(Clone, Copy)]
 struct Renewer {
+    party: Arc<Party>,
     client: Client,
     /// Whether only this stream can tell the client that there is no leader. The Go client ends the sessions that
     /// require a leader when a keep-alive stream fails with that error. With a password, it cannot open another stream
@@ -66,7 +68,8 @@ pub(crate) fn keep_alive(
     let reader = call.reader(request);
     let Call { frontend, connection, context, encoding, deadline, guard, client, .. } = call;
     let logs_in = credentials.token().is_some() || connection.redirects.has_login();
-    let renewer = Renewer { client, awaits_no_leader: guard.requires_leader && logs_in };
+    let party = Arc::clone(&guard.party);
+    let renewer = Renewer { party, client, awaits_no_leader: guard.requires_leader && logs_in };
     let (sender, responses) = ResponseStream::new(Arc::clone(&frontend), Method::LeaseKeepAlive);
     spans::spawn_local(async move {
         let work = async |responses: &mut response_stream::Sender| {
@@ -85,7 +88,7 @@ async fn run(
     mut reader: MessageReader,
     responses: &mut response_stream::Sender,
     connection: &ConnectionRef,
-    Renewer { client, awaits_no_leader }: Renewer,
+    Renewer { party, client, awaits_no_leader }: Renewer,
 ) -> Result<(), Status> {
     let mut api = frontend.latest();
     let mut next_run = Box::pin(frontend.serving_after(api.run));
@@ -130,6 +133,8 @@ async fn run(
                     }
                     result => result?,
                 }
+                let leases = renewed.iter().map(|lease: &Renewed| (lease.id, lease.ttl));
+                frontend.activity.renewers.add(&party, true, clock::now(), leases);
                 reader.pause();
                 if renewals.is_empty() {
                     spans::renewed();
@@ -138,7 +143,7 @@ async fn run(
             Some(error) = give_up(&api.member.config, &api.member.lifecycle, waits_since, awaits_no_leader) => {
                 return Err(error.into());
             }
-            ended = read(frontend, context, &mut reader, &mut ids, max_ids), if max_ids > 0 => {
+            ended = read(frontend, context, &party, &mut reader, &mut ids, max_ids), if max_ids > 0 => {
                 spans::renew(&ids);
                 if std::mem::take(&mut must_catch_up) {
                     Box::pin(catch_up(&api.member, &ids)).await;
@@ -213,6 +218,7 @@ async fn give_up(
 async fn read(
     frontend: &Frontend,
     context: CallContext,
+    party: &Party,
     reader: &mut MessageReader,
     ids: &mut Vec<i64>,
     max_ids: usize,
@@ -237,6 +243,7 @@ async fn read(
         match next {
             Ok(Some(body)) => {
                 frontend.record_received(Method::LeaseKeepAlive, body.len());
+                frontend.activity.windows.received(party, body.len());
                 match decode_streamed(Method::LeaseKeepAlive, body) {
                     Ok(pb::LeaseKeepAliveRequest { id }) => ids.push(id),
                     Err(status) => return Some(Err(status)),

@@ -4,27 +4,23 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etched_apply::error::Error;
 use etched_apply::raft_request::RequestKind;
 use etched_apply::response::{ApplyResponse, Outcome};
 use etched_authentication::{Credentials, HasCredentials};
 use etched_member::lifecycle::Phase;
 use etched_permissions::Action;
+use etched_proto::etcdserverpb as pb;
 use etched_proto::raw::{
     RawDeleteRangeResponse, RawPutResponse, RawRangeResponse, RawResponseOp, RawTxnResponse,
 };
-use etched_proto::{etcdserverpb as pb, txn};
-use pb::request_op::Request as Op;
-use prost::Message as _;
 use tonic::Status;
 
 use super::prefetch;
+use crate::admission::quotas;
 use crate::state::Api;
 use crate::state::memory::{MemoryPermit, POLL_INTERVAL, SMALL_BYTES};
 use crate::v3rpc::read_pool::on_read_pool;
-use crate::v3rpc::responses::buffered_response::{
-    Reservation, as_txn, check_size, is_too_large, send,
-};
+use crate::v3rpc::responses::buffered_response::{Reservation, check_size, is_too_large, send};
 use crate::v3rpc::responses::estimate::{Estimate, Estimator};
 use crate::v3rpc::responses::reply::{mismatch, respond};
 use etched_net::grpc::Framed;
@@ -36,6 +32,8 @@ pub(crate) struct Write {
     pub(crate) kind: RequestKind,
     pub(crate) body: Bytes,
     pub(crate) estimate: Estimate,
+    /// Whether the write may change the key that holds the quotas.
+    pub(crate) touches_quotas: bool,
 }
 
 impl Write {
@@ -46,6 +44,7 @@ impl Write {
     ) -> Result<Framed, Status> {
         if self.estimate.response_bytes > SMALL_BYTES
             || self.estimate.is_rough
+            || self.touches_quotas
             || self.must_catch_up(&api)
             || api.member.reader.is_cold()
         {
@@ -68,7 +67,7 @@ impl Write {
         &self,
         api: &Api,
         credentials: impl HasCredentials,
-    ) -> impl Future<Output = Result<Outcome, Error>> {
+    ) -> impl Future<Output = Result<Outcome, Status>> {
         api.writes.execute(self.context, credentials, self.kind, &self.body, self.estimate.work)
     }
 
@@ -96,6 +95,10 @@ impl Write {
         api: Arc<Api>,
         credentials: impl HasCredentials,
     ) -> Result<Framed, Status> {
+        if self.touches_quotas {
+            let credentials = credentials.credentials();
+            self.body = quotas::protect_key(&api.member, credentials, self.kind, self.body).await?;
+        }
         if api.member.reader.is_cold()
             && let Ok(request) = self.decode()
             && api
@@ -189,14 +192,7 @@ impl Write {
 
     /// Decodes the request again, so that the future of a small write need not keep it.
     fn decode(&self) -> Result<pb::TxnRequest, Status> {
-        let body = self.body.clone();
-        let request = match self.kind {
-            RequestKind::Put => pb::PutRequest::decode(body).ok().map(Op::RequestPut).map(as_txn),
-            RequestKind::DeleteRange => {
-                pb::DeleteRangeRequest::decode(body).ok().map(Op::RequestDeleteRange).map(as_txn)
-            }
-            _ => txn::decode(body).ok(),
-        };
+        let request = quotas::decode_write(self.kind, &self.body);
         request.ok_or_else(|| Status::internal("etched: cannot decode a request again"))
     }
 }

@@ -1,8 +1,8 @@
-//! Tells the metrics and the audit log what a call received, what it sent, and how it ended.
+//! Tells the metrics, the samples and the logs what a call received, what it sent, and how it ended.
 
 mod audited;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,6 +24,8 @@ use tokio::time::Instant as Deadline;
 use tonic::{Code, Status};
 
 use super::phase_bound::end_when;
+use super::trace::{PendingRequest, Trace};
+use crate::activity::Party;
 use crate::state::{ClientCounters, Frontend};
 use etched_net::budget::Charge;
 use etched_net::grpc::{self, Body, ChunkSource, Encoding, Framed, Method};
@@ -36,6 +38,10 @@ pub(crate) struct CallGuard {
     method: Method,
     code: Code,
     client: ClientCounters,
+    /// Who is behind the call.
+    pub(crate) party: Arc<Party>,
+    /// The request of a unary call, until its response is handed to the connection.
+    pub(super) pending: OnceCell<PendingRequest>,
     /// The timing and audit state, which is `None` with the default settings. Boxed to keep the call's future small.
     details: Option<Box<Details>>,
     /// Whether the call's stream must end once the member has been without a leader for too long.
@@ -62,6 +68,7 @@ impl CallGuard {
         requires_leader: bool,
         is_audited: bool,
         client: &ClientCounters,
+        party: Arc<Party>,
         caller: impl FnOnce() -> (Credentials, Option<SocketAddr>),
     ) -> Self {
         let began = frontend.stopwatch();
@@ -77,6 +84,8 @@ impl CallGuard {
             method,
             code: Code::Cancelled,
             client,
+            party,
+            pending: OnceCell::new(),
             details,
             requires_leader,
             charge: Charge::default(),
@@ -105,16 +114,39 @@ impl CallGuard {
     pub(crate) fn on_request(&self, request: &Bytes) {
         self.frontend.record_received(self.method, request.len());
         self.client.add_received(request.len());
+        if self.method != Method::Sample {
+            self.frontend.activity.windows.received(&self.party, request.len());
+        }
         self.with_audit(|call, authorizer, audit| call.received(authorizer, audit, request));
     }
 
     /// Records the response of a unary call, before compression.
     pub(crate) fn on_response(&self, result: &Result<Framed, Status>) {
         let Ok(response) = result else { return };
-        self.client.add_sent(response.len());
+        self.count_sent(response.len());
         if self.audited().is_some() {
             self.audit(Some(Ok(&response.summary())));
         }
+    }
+
+    fn count_sent(&self, bytes: usize) {
+        self.client.add_sent(bytes);
+        if self.method != Method::Sample {
+            self.frontend.activity.windows.sent(&self.party, bytes);
+        }
+    }
+
+    /// Whether the request has been slow so far. See [`PendingRequest::is_slow`].
+    pub(super) fn is_slow(&self) -> bool {
+        self.pending
+            .get()
+            .is_some_and(|request| request.is_slow(&self.frontend.config, self.method))
+    }
+
+    /// Ends the request of a unary call with `code`. The result logs it when it is dropped, if it is slow by then.
+    pub(super) fn take_trace(&mut self, code: Code) -> Option<Trace> {
+        let request = self.pending.take()?;
+        Trace::new(&request, &self.frontend.latest().member, self.method, &self.party, code)
     }
 
     /// Called at the end of a call that fails.
@@ -126,7 +158,9 @@ impl CallGuard {
     /// Called when a watch stream begins.
     pub(crate) fn on_watch_stream(&self, stream: &Arc<Stream>) -> WatchAudit {
         self.client.add_stream(stream);
-        WatchAudit { address: self.audited().and_then(|call| call.borrow().address()) }
+        self.frontend.activity.streams.add(stream, &self.party);
+        let address = self.audited().and_then(|call| call.borrow().address());
+        WatchAudit { address, party: Arc::clone(&self.party) }
     }
 
     /// Called at the end of the call.
@@ -160,6 +194,9 @@ impl CallGuard {
 impl Drop for CallGuard {
     fn drop(&mut self) {
         self.audit(None);
+        if self.is_slow() {
+            drop(self.take_trace(self.code));
+        }
         let began = self.details.as_ref().and_then(|details| details.began);
         self.frontend.record_handled(self.method, self.code, began);
     }
@@ -168,6 +205,8 @@ impl Drop for CallGuard {
 /// Writes rejected watches to the audit log. A rejection does not end the stream.
 pub(crate) struct WatchAudit {
     address: Option<SocketAddr>,
+    /// Who opened the stream.
+    pub(crate) party: Arc<Party>,
 }
 
 impl WatchAudit {
@@ -203,7 +242,7 @@ impl ChunkSource for GuardedStream {
     ) -> Poll<Option<Result<Bytes, Status>>> {
         let chunk = ready!(self.source.as_mut().poll_chunk(cx));
         match &chunk {
-            Some(Ok(bytes)) => self.guard.client.add_sent(bytes.len()),
+            Some(Ok(bytes)) => self.guard.count_sent(bytes.len()),
             Some(Err(status)) => {
                 self.guard.audit(Some(Err(status)));
                 self.guard.code = status.code();

@@ -19,6 +19,7 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use super::super::kv::status;
+use crate::admission::quotas;
 use crate::state::{Api, Frontend, limits};
 use crate::v3rpc::read_pool::on_read_pool;
 use crate::v3rpc::responses::reply::{Reply, mismatch, read_error};
@@ -54,10 +55,12 @@ impl Client {
         kind: RequestKind,
         body: &[u8],
         cost: u64,
-    ) -> Result<(ApplyResponse, i64), Error> {
+    ) -> Result<(ApplyResponse, i64), Status> {
         let api = self.frontend.serving().await?;
         api.member.space.check_quota(cost)?;
-        let outcome = api.writes.execute(self.context, &self.credentials, kind, body, 0).await?;
+        let body = Bytes::copy_from_slice(body);
+        let body = quotas::protect_key(&api.member, &self.credentials, kind, body).await?;
+        let outcome = api.writes.execute(self.context, &self.credentials, kind, &body, 0).await?;
         Ok((outcome.result?, outcome.revision))
     }
 
@@ -209,6 +212,8 @@ pub(super) fn to_service_status(status: &Status) -> Status {
         Some(Error::Stopped) => status.clone(),
         _ if status.code() == Code::DeadlineExceeded => status.clone(),
         Some(error) => error.to_status_with_code(Code::Unknown),
+        // The quota of a prefix, which etcd lacks.
+        None if status.code() == Code::ResourceExhausted => status.clone(),
         None => Status::unknown(status.message()),
     }
 }

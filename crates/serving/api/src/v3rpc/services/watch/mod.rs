@@ -131,6 +131,7 @@ async fn handle_requests(
     let mut compacted = CompactedTimer::new(&stream);
     while let Some(body) = intake::next(&frontend, context, &mut reader).await? {
         frontend.record_received(Method::Watch, body.len());
+        frontend.activity.windows.received(&audit.party, body.len());
         let request: pb::WatchRequest = decode_streamed(Method::Watch, body)?;
         poll_fn(|cx| stream.poll_capacity(cx)).await;
         match request.request_union {
