@@ -10,6 +10,7 @@ use etched_apply::raft_request::RequestKind;
 use etched_apply::response::ApplyResponse;
 use etched_authentication::{NoCredentials, TokenProvider};
 use etched_datadir::load::OpenStore;
+use etched_settings::Config;
 use etched_wal::disk::Disk;
 use prost::Message;
 use tokio::sync::watch;
@@ -21,7 +22,6 @@ use crate::raft::interface::event::Event;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::start::bootstrap::open_storage::open_storage;
 use crate::start::bootstrap::{Environment, MemberParts, boot};
-use crate::state::config::Config;
 use crate::state::member::MemberState;
 
 /// Settings with limits so small that a short test reaches them.

@@ -6,11 +6,11 @@ use etched_apply::response::ApplyResponse;
 use etched_authentication::Auth;
 use etched_consensus::{ConfChange, ConfChangeKind, Entry, EntryKind};
 use etched_mvcc::{Record, Revision};
+use etched_settings::Gate;
 
 use crate::repair::evidence::removed_members::Removal;
 use crate::repair::evidence::repair_state::RepairState;
 use crate::state::cluster::SharedCluster;
-use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
 /// Computes the rolling hashes during apply.

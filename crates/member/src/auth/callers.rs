@@ -8,11 +8,11 @@ use etched_apply::error::Error;
 use etched_apply::state::each_key;
 use etched_authentication::{Auth, Credentials};
 use etched_permissions::{Action, Caller, LeaseKeys};
+use etched_settings::Config;
 
 use crate::leases::table::Leases;
 use crate::lifecycle::Lifecycle;
 use crate::raft::interface::handle::RaftHandle;
-use crate::state::config::Config;
 use crate::state::reads::Reads;
 use crate::state::timeouts::Timeouts;
 

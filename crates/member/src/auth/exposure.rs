@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use crate::state::config::{Config, Listen, Tls};
+use etched_settings::{Config, Listen, Tls};
+
 use crate::state::member::MemberState;
 
 /// How soon a member notices that authentication was disabled through another member.
@@ -59,7 +60,7 @@ mod tests {
     use etched_tls::TlsInfo;
 
     use super::*;
-    use crate::state::config::ListenAddress;
+    use etched_settings::ListenAddress;
 
     fn strict() -> Config {
         Config { requires_authentication: true, ..Config::default() }

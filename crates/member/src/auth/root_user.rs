@@ -17,9 +17,9 @@ use etched_audit::{Origin, Outcome};
 use etched_authentication::{Auth, NoCredentials, Passwords};
 use etched_datadir::error::StartError;
 use etched_proto::etcdserverpb as pb;
+use etched_settings::{Config, RootPassword};
 use prost::Message;
 
-use crate::state::config::{Config, RootPassword};
 use crate::state::member::MemberState;
 
 /// The name of the root user and of its role, as in etcd.

@@ -17,6 +17,7 @@ use etched_cluster::member::Member;
 use etched_cluster::state::Cluster;
 use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_proto::MemberId;
+use etched_settings::Config;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -25,7 +26,6 @@ use crate::peers;
 use crate::raft::interface::event::{Event, Waiter};
 use crate::state::clock;
 use crate::state::cluster::SharedCluster;
-use crate::state::config::Config;
 use crate::state::member::MemberState;
 use crate::state::reads::Reads;
 

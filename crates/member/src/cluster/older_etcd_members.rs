@@ -23,13 +23,13 @@ use etched_authentication::{Auth, Credentials};
 use etched_consensus::Entry;
 use etched_permissions::{Action, Caller};
 use etched_proto::etcdserverpb as pb;
+use etched_settings::Config;
 use pb::request_op::Request as Op;
 use prost::Message as _;
 
 use crate::auth::callers::Authorizer;
 use crate::repair::evidence::repair_state::RepairState;
 use crate::state::cluster::SharedCluster;
-use crate::state::config::Config;
 use crate::state::reads::Reads;
 
 /// The result of checking a request before it is proposed.

@@ -2,10 +2,9 @@
 
 use etched_cluster::version::{Decision, ETCD_VERSION, Version, decide, held_version};
 use etched_proto::membershippb::ClusterVersionSetRequest;
+use etched_settings::{Config, Gate};
 
 use crate::state::cluster::SharedCluster;
-use crate::state::config::Config;
-use crate::state::gate::Gate;
 
 /// The versions in the replicated state.
 #[derive(Debug, Clone, Copy)]

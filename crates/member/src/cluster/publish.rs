@@ -9,11 +9,11 @@ use etched_apply::raft_request::RequestKind;
 use etched_authentication::NoCredentials;
 use etched_proto::MemberId;
 use etched_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
+use etched_settings::Config;
 use prost::Message;
 
 use crate::auth::{exposure, root_user};
 use crate::lifecycle::Transition;
-use crate::state::config::Config;
 use crate::state::member::MemberState;
 
 /// The name and the client URLs of this member.

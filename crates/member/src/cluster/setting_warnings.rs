@@ -5,9 +5,9 @@
 
 use etched_proto::MemberId;
 use etched_proto::url::UrlParts;
+use etched_settings::{Config, Listen};
 
 use crate::state::cluster::SharedCluster;
-use crate::state::config::{Config, Listen};
 use crate::state::member::MemberState;
 
 /// Returns the flags that currently cause a warning, without their leading dashes.

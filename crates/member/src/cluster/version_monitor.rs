@@ -17,11 +17,11 @@ use std::time::Duration;
 
 use etched_cluster::member::Member;
 use etched_cluster::version::{Decision, Version, decide};
+use etched_settings::Config;
 
 use crate::cluster::own_version::ClusterVersions;
 use crate::cluster::peer_versions::fetch_versions;
 use crate::cluster::proposer::Proposer;
-use crate::state::config::Config;
 
 /// How often the leader checks the cluster version, as in etcd.
 const VERSION_INTERVAL: Duration = Duration::from_secs(4);

@@ -20,10 +20,10 @@ use etched_datadir::error::StartError;
 use etched_member_metrics::Metrics;
 use etched_mvcc::{CurrentHash, Reader};
 use etched_proto::etcdserverpb::AlarmType;
+use etched_settings::Gate;
 
 use crate::raft::interface::event::Event;
 use crate::state::clock;
-use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 use crate::store::database::Store;
 
@@ -288,8 +288,8 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::state::config::Config;
     use crate::testing;
+    use etched_settings::Config;
 
     async fn put(member: &MemberState, key: &str, value: &[u8]) -> Result<(), Error> {
         let key = key.to_owned().into();

@@ -12,6 +12,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use etched_cluster::member::Member;
 use etched_mvcc::{Error, KvHash};
+use etched_settings::Config;
 use http::StatusCode;
 use http::header::HeaderValue;
 use serde::{Deserialize, Serialize};
@@ -20,7 +21,6 @@ use tokio::sync::{Semaphore, oneshot};
 use crate::lifecycle::Lifecycle;
 use crate::peers::links::client::{CLUSTER_ID, PeerClient, PeerRequest, PeerResponse};
 use crate::raft::interface::event::Event;
-use crate::state::config::Config;
 use crate::state::member::MemberState;
 
 /// Path that returns a hash.

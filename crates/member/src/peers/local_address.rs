@@ -6,9 +6,7 @@
 use std::net::IpAddr;
 
 use etched_proto::url::{UrlParts, split_host_port};
-
-use crate::state::config::Config;
-use crate::state::gate::Gate;
+use etched_settings::{Config, Gate};
 
 /// Returns the first IP address in `--initial-advertise-peer-urls` that peers can reach. Returns `None` if the gate is
 /// disabled or there is no such address, in which case the operating system chooses the source address.

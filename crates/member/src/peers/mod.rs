@@ -20,6 +20,7 @@ use etched_cluster::member::Member;
 use etched_datadir::error::StartError;
 use etched_proto::MemberId;
 use etched_proto::raftpb::Message;
+use etched_settings::{Config, Gate};
 use etched_storage::View;
 use etched_transport::{
     Config as TransportConfig, Dialer, MessageRefused, Raft, SnapshotBody, SnapshotRefused,
@@ -34,8 +35,6 @@ use crate::raft::interface::event::Event;
 use crate::raft::interface::handle::RaftHandle;
 use crate::state::clock;
 use crate::state::cluster::SharedCluster;
-use crate::state::config::Config;
-use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
 /// The error text for messages that arrive during shutdown.

@@ -35,6 +35,7 @@ use etched_datadir::takeover::{DiskSource, members};
 use etched_failpoints::{Failpoint, hit};
 use etched_member_metrics::received;
 use etched_mvcc::IndexLoader;
+use etched_settings::Config;
 use etched_storage::{Applied, BlockChecksums, Durability, FillLimits, Options, Storage};
 use etched_transport::SnapshotBody;
 use etched_wal::SnapshotMark;
@@ -42,7 +43,6 @@ use etched_wal::disk::{Disk, DiskFile, OpenMode, PinnedDisk};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::peers::links::received_snapshots::{ReceivedSnapshots, snapshot_path};
-use crate::state::config::Config;
 use crate::state::member::MemberState;
 
 /// Maximum number of snapshot chunks buffered for the disk.

@@ -238,9 +238,9 @@ mod tests {
 
     use super::*;
     use crate::leases::local::renew_one;
-    use crate::state::config::{Config, Gate};
     use crate::state::member::MemberState;
     use crate::testing;
+    use etched_settings::{Config, Gate};
 
     async fn propose(member: &MemberState, kind: RequestKind, request: impl prost::Message) {
         let outcome = member.proposals.submit(NoCredentials, kind, &request.encode_to_vec()).await;

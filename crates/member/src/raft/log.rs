@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use etched_consensus::{Append, Error, Node, Output, Writer};
 use etched_member_metrics::Metrics;
+use etched_settings::Config;
 use etched_wal::disk::Disk;
 use etched_wal::{IoTimes, SnapshotMark};
 use parking_lot::Mutex;
@@ -26,7 +27,6 @@ use crate::raft::interface::event::Event;
 use crate::raft::interface::inbox::Inbox;
 use crate::state::background::spawn_permanent;
 use crate::state::clock;
-use crate::state::config::Config;
 use crate::state::member::MemberState;
 use crate::store::database::CheckpointLog;
 

@@ -25,6 +25,7 @@ use etched_apply::raft_request::{self, RequestKind};
 use etched_apply::response::{ApplyResponse, Outcome};
 use etched_consensus::{ConfChange, Entry, Node, Output, Role, SoftState};
 use etched_proto::MemberId;
+use etched_settings::Gate;
 use etched_storage::Applied;
 use etched_wal::disk::Disk;
 
@@ -36,7 +37,6 @@ use crate::lifecycle::Transition;
 use crate::peers::send_snapshot::SnapshotSender;
 use crate::raft::interface::event::{Event, Waiter};
 use crate::state::clock;
-use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
 mod batching;

@@ -5,7 +5,7 @@
 //! test ── run_once(Thread) ──> RaftThread, log, Apply, Flusher, one-off jobs ──> the test's disk
 //! ```
 //! The member runs the same code as the server, except for the loops that wait for work. WAL files must not be created
-//! on background threads; see [`Config::log_beside`](crate::state::config::Config::log_beside).
+//! on background threads; see [`Config::log_beside`](etched_settings::Config::log_beside).
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -8,13 +8,13 @@ use etched_cluster::member::Member;
 use etched_consensus::ConfChangeKind;
 use etched_proto::authpb::UserAddOptions;
 use etched_proto::{etcdserverpb as pb, raftpb};
+use etched_settings::{Config, Gate};
 use etched_sim::SimDisk;
 use prost::Message as _;
 use tokio::sync::oneshot;
 
 use super::*;
 use crate::start::bootstrap::MemberParts;
-use crate::state::config::{Config, Gate};
 use crate::testing;
 
 const MINUTE: Duration = Duration::from_secs(60);

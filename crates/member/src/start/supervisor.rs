@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etched_datadir::error::StartError;
+use etched_settings::Config;
 use etched_wal::disk::Disk;
 
 use crate::lifecycle::{Cause, Failure, StopReason};
@@ -21,7 +22,6 @@ use crate::repair::evidence::damage::DataFault;
 use crate::repair::evidence::files::RepairFiles;
 use crate::repair::standby::{self, Start, StartContext};
 use crate::state::clock;
-use crate::state::config::Config;
 use crate::state::member::MemberState;
 use crate::store::database::Store;
 

@@ -7,13 +7,13 @@ use etched_apply::raft_request::{self, RequestKind};
 use etched_proto::MemberId;
 use etched_proto::etcdserverpb::alarm_request::AlarmAction;
 use etched_proto::etcdserverpb::{AlarmRequest, AlarmType};
+use etched_settings::Config;
 
 use crate::network_thread::deadlines::with_deadline;
 use crate::raft::interface::event::Event;
 use crate::raft::interface::handle::RaftHandle;
 use crate::state::clock;
 use crate::state::cluster::SharedCluster;
-use crate::state::config::Config;
 use crate::store::database::Store;
 
 /// Raises and disarms alarms.

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use etched_apply::error::Error;
 use etched_apply::raft_request::{self, RequestKind};
 use etched_authentication::{Auth, Credentials, HasCredentials};
+use etched_settings::Config;
 
 use crate::auth::callers::Authorizer;
 use crate::cluster::older_etcd_members::{OlderEtcd, Prepared};
-use crate::state::config::Config;
 
 /// Encodes the entries of proposals.
 pub(super) struct Encoder {

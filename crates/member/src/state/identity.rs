@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use etched_proto::MemberId;
+use etched_settings::{Config, Gate};
 use etched_transport::Recipient;
 
 use crate::peers::links::PeerHandles;
@@ -11,8 +12,6 @@ use crate::repair::evidence::history::LogHistory;
 use crate::repair::evidence::repair_state::RepairState;
 use crate::repair::protocol::Caller;
 use crate::state::cluster::SharedCluster;
-use crate::state::config::Config;
-use crate::state::gate::Gate;
 
 /// The IDs and the log history that this member presents to its peers.
 pub struct Identity {

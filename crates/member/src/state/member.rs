@@ -17,6 +17,7 @@ use etched_authentication::Auth;
 use etched_member_metrics::{CounterValues, GaugeValues, Metrics};
 use etched_mvcc::Reader;
 use etched_proto::MemberId;
+use etched_settings::Config;
 
 use crate::auth::callers::Authorizer;
 use crate::cluster::older_etcd_members::OlderEtcd;
@@ -30,7 +31,6 @@ use crate::spans;
 use crate::state::alarms::Alarms;
 use crate::state::backlog::Backlog;
 use crate::state::cluster::SharedCluster;
-use crate::state::config::Config;
 use crate::state::encoder::Encoder;
 use crate::state::identity::Identity;
 use crate::state::proposals::Proposals;

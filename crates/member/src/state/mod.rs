@@ -16,6 +16,3 @@ pub mod reads;
 pub mod request_id;
 pub mod space;
 pub(crate) mod timeouts;
-
-pub use etched_settings as config;
-pub use etched_settings as gate;

@@ -15,6 +15,7 @@ use etched_authentication::HasCredentials;
 use etched_member_metrics::{Metrics, TimedRequest};
 use etched_mvcc::Reader;
 use etched_proto::etcdserverpb::CompactionRequest;
+use etched_settings::Config;
 use prost::Message as _;
 use tokio::sync::oneshot;
 
@@ -26,7 +27,6 @@ use crate::raft::interface::event::{Event, Waiter};
 use crate::raft::interface::handle::RaftHandle;
 use crate::spans::{self, Stages, Timings};
 use crate::state::clock;
-use crate::state::config::Config;
 use crate::state::encoder::Encoder;
 use crate::state::on_cancel::OnCancel;
 use crate::state::timeouts::Timeouts;

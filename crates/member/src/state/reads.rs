@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use etched_apply::error::Error;
 use etched_member_metrics::Metrics;
+use etched_settings::{Config, Gate};
 use tokio::sync::oneshot;
 
 use crate::lifecycle::{Lifecycle, Phase};
@@ -13,8 +14,6 @@ use crate::network_thread::deadlines::{Elapsed, with_deadline};
 use crate::raft::interface::event::Event;
 use crate::raft::interface::handle::RaftHandle;
 use crate::state::clock;
-use crate::state::config::Config;
-use crate::state::gate::Gate;
 use crate::state::on_cancel::OnCancel;
 
 /// A read that is canceled after waiting this long counts as slow. etcd retries its read index request after the same

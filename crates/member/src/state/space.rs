@@ -8,13 +8,13 @@ use std::sync::Arc;
 use etched_apply::error::Error;
 use etched_mvcc::Reader;
 use etched_proto::etcdserverpb::AlarmType;
+use etched_settings::Config;
 
 use crate::leases::table::Leases;
 use crate::lifecycle::Lifecycle;
 use crate::raft::interface::handle::RaftHandle;
 use crate::state::alarms::Alarms;
 use crate::state::cluster::SharedCluster;
-use crate::state::config::Config;
 use crate::store::database::Store;
 use crate::store::database::disk_state::FileState;
 

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use etched_apply::error::Error;
 use etched_proto::MemberId;
+use etched_settings::Config;
 
 use crate::lifecycle::Lifecycle;
 use crate::peers::links::PeerHandles;
 use crate::raft::interface::handle::RaftHandle;
 use crate::state::cluster::SharedCluster;
-use crate::state::config::Config;
 
 /// Finds the likely cause of a timeout.
 pub(crate) struct Timeouts {

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use etched_apply::error::Error;
 use etched_mvcc::Reader;
 use etched_proto::etcdserverpb::CompactionRequest;
+use etched_settings::AutoCompaction;
 
 use crate::cluster::proposer::Proposer;
 use crate::state::clock;
-use crate::state::config::AutoCompaction;
 
 /// Longest time between two compactions of periodic mode.
 const HOUR: Duration = Duration::from_secs(3600);

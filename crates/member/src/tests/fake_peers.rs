@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etched_cluster::member::Member;
+use etched_settings::{Config, Gate};
 use etched_transport::Error;
 use http::{Request, Response};
 use parking_lot::Mutex;
@@ -17,8 +18,6 @@ use crate::repair::evidence::damage::{Damage, DamageKind};
 use crate::repair::evidence::history::LogHistory;
 use crate::repair::evidence::removed_members::{Removal, Replaced};
 use crate::repair::protocol::{ClusterView, JOIN, STATUS, Standby, Status};
-use crate::state::config::Config;
-use crate::state::gate::Gate;
 
 pub(super) const CLUSTER: u64 = 9;
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etched_proto::etcdserverpb::AlarmType;
+use etched_settings::Gate::{AutoDisarm, SelfRepair};
 
 use super::fake_peers::{CLUSTER, assert_has, member, view};
 use super::running::{Running, caller, sleep_ms, with_member};
@@ -11,7 +12,6 @@ use super::stopped::Stopped;
 use crate::repair::detect::full_member;
 use crate::repair::evidence::damage::{DataFault, FullDisk};
 use crate::repair::protocol::{ClusterView, STATUS, Status, StatusRequest};
-use crate::state::gate::Gate::{AutoDisarm, SelfRepair};
 
 fn low_space_view(id: u64) -> ClusterView {
     ClusterView { has_little_space: true, ..view(id) }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use etched_apply::raft_request::RequestKind;
 use etched_proto::etcdserverpb::{AlarmType, PutRequest};
+use etched_settings::Gate::SelfRepair;
 use tokio::task::spawn_local;
 
 use super::captured_log;
@@ -16,7 +17,6 @@ use crate::repair::evidence::history::LogHistory;
 use crate::repair::protocol::{
     Hashed, ROLLING_HASH, RollingHash, RollingRequest, STORE_HASH, StoreHash, StoreHashRequest,
 };
-use crate::state::gate::Gate::SelfRepair;
 
 impl Running {
     async fn put(&self) -> i64 {

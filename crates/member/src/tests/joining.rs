@@ -5,12 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use etched_cluster::initial::InitialMember;
 use etched_cluster::member::Member;
+use etched_settings::Config;
 use http::{Request, Response};
 
 use crate::peers::links::calls::{ChunkReceiver, PeerHttp, ResponseFuture};
 use crate::peers::links::client::PeerClient;
 use crate::start::bootstrap::running_cluster::join;
-use crate::state::config::Config;
 
 fn url(id: u64) -> String {
     format!("http://127.0.0.1:{id}")

@@ -4,6 +4,8 @@
 use std::sync::Arc;
 
 use etched_cluster::initial::InitialMember;
+use etched_settings::Config;
+use etched_settings::Gate::{AutoJoin, SelfRepair};
 use tokio::task::spawn_local;
 
 use super::captured_log;
@@ -13,8 +15,6 @@ use crate::repair::detect::monitor;
 use crate::repair::evidence::history::{EMPTY_ORIGIN, UNRECORDED_ORIGIN};
 use crate::repair::protocol::{ClusterView, STATUS};
 use crate::repair::standby::was_replaced;
-use crate::state::config::Config;
-use crate::state::gate::Gate::{AutoJoin, SelfRepair};
 
 impl Running {
     async fn monitor(&self) {

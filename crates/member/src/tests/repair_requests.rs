@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use etched_apply::error::Error;
+use etched_settings::Gate::{AutoJoin, SelfRepair};
 use serde_json::json;
 use tokio::task::spawn_local;
 
@@ -18,7 +19,6 @@ use crate::repair::protocol::{
     self, Caller, ClusterView, JOIN, JoinRequest, Joined, PROMOTE, ROLLING_HASH, STATUS, STORE,
     STORE_HASH, Standby, Status, StatusRequest, StoreRequest,
 };
-use crate::state::gate::Gate::{AutoJoin, SelfRepair};
 
 /// The status of a damaged process that has sent this ticket to the member `helper`.
 fn standby(ticket: Option<Ticket>, helper: u64) -> Standby {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use etched_audit::Audit;
 use etched_proto::etcdserverpb::AlarmType;
+use etched_settings::{Config, Gate};
 use etched_sim::SimDisk;
 use serde::Serialize;
 use tokio::task::LocalSet;
@@ -24,8 +25,6 @@ use crate::repair::protocol::ticket::JoinSecret;
 use crate::repair::protocol::{Caller, ClusterView};
 use crate::start::bootstrap::Environment;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
-use crate::state::config::Config;
-use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
 pub(super) const SECRET: &[u8] = b"secret";

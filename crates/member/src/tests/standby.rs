@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use etched_cluster::initial::{ClusterState, InitialMember};
 use etched_datadir::error::StartError;
+use etched_settings::Gate::{AutoJoin, SelfRepair};
 use etched_wal::HardState;
 use etched_wal::disk::Disk as _;
 
@@ -21,7 +22,6 @@ use crate::repair::protocol::{
 use crate::repair::standby::replace_store::LocalLog;
 use crate::repair::standby::{Start, advice, can_enter_standby};
 use crate::start::bootstrap::initial_cluster::InitialCluster;
-use crate::state::gate::Gate::{AutoJoin, SelfRepair};
 
 const NO_HELP: &str = "no quorum that can help";
 const UNREPAIRABLE: &str = "No other member can repair this one";

@@ -10,6 +10,7 @@ use etched_datadir::error::StartError;
 use etched_datadir::load::OpenedFile;
 use etched_proto::etcdserverpb::Metadata;
 use etched_proto::raftpb::ConfState;
+use etched_settings::{Config, Gate, wal_options};
 use etched_sim::SimDisk;
 use etched_storage::{Applied, Commit, Durability, Options, Storage};
 use etched_wal::disk::Disk as _;
@@ -24,8 +25,6 @@ use crate::repair::evidence::files::{PeersFile, RepairFiles};
 use crate::repair::protocol::{self, MARK, STORE};
 use crate::repair::standby::{StandbyEndpoints, StandbyHost, Start};
 use crate::state::clock;
-use crate::state::config::{Config, wal_options};
-use crate::state::gate::Gate;
 
 pub(super) const OLD_STORE: &[u8] = b"the old store";
 

@@ -12,12 +12,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etched_member::state::config::Config;
 use etched_net::budget::{Account, OverBudget};
 use etched_net::http2::{self, RequestBody};
 use etched_net::origin::CallerResolver;
 use etched_net::tls_accept::HANDSHAKE_RECORD;
 use etched_net::{gather_writes, grpc};
+use etched_settings::Config;
 use etched_tls::Presented;
 use http::header::CONTENT_TYPE;
 use http::{Request, Version};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use etched_apply::raft_request::is_lease_revoke;
 use etched_fuzz::Rng;
-use etched_member::state::config::Config;
 use etched_proto::etcdserverpb as pb;
+use etched_settings::Config;
 
 use crate::cluster::{Cluster, HANG_DELAY, with_clock};
 use crate::deadlines::{Fault, serve};

@@ -7,10 +7,9 @@ use bytes::Bytes;
 use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_fuzz::Rng;
 use etched_member::leases::stream::Renewals;
-use etched_member::state::config::Config;
-use etched_member::state::gate::Gate;
 use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
+use etched_settings::{Config, Gate};
 
 use crate::clients::{has_ended, spawn};
 use crate::cluster::{Cluster, HANG_DELAY, is_removed};

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use etched_consensus::FlowLimits;
 use etched_fuzz::Rng;
 use etched_member::state::clock;
-use etched_member::state::config::{Config, Gate};
+use etched_settings::{Config, Gate};
 use etched_sim::network::{FaultRates, Network};
 
 use crate::checks::Checks;

@@ -8,6 +8,7 @@ use etched_apply::fatal::Fatal;
 use etched_cluster::state::Cluster;
 use etched_proto::MemberId;
 use etched_proto::etcdserverpb::ResponseHeader;
+use etched_settings::Config;
 use etched_system::Budgets;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -19,7 +20,6 @@ use crate::raft::interface::inbox::Inbox;
 use crate::raft::interface::pauses::PauseDetector;
 use crate::raft::interface::status::RaftStatus;
 use crate::state::clock;
-use crate::state::config::Config;
 use crate::state::request_id::IdGenerator;
 
 /// The term, commit index and applied index of a member.

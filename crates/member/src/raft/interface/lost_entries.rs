@@ -10,11 +10,11 @@ use std::path::Path;
 use etched_datadir::error::StartError;
 use etched_datadir::paths::LOST_ENTRIES;
 use etched_proto::MemberId;
+use etched_settings::Config;
 use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
 
 use crate::repair::evidence::damage::and_wal_dir;
 use crate::repair::evidence::history::LogHistory;
-use crate::state::config::Config;
 
 /// The marker file begins with this text, followed by the index of the lost entry.
 const MARKER_PREFIX: &str = "another member knows that this member has acknowledged commit index ";

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use etched_apply::error::Error;
 use etched_mvcc::{CurrentHash, KvHash};
 use etched_proto::etcdserverpb::AlarmType;
+use etched_settings::Gate;
 use futures_util::future::join_all;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -31,7 +32,6 @@ use crate::repair::protocol::{
     StoreHashRequest,
 };
 use crate::state::clock;
-use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
 /// The pause before a comparison is tried again.

@@ -13,6 +13,7 @@ use std::time::Duration;
 use etched_apply::raft_request::RequestKind;
 use etched_proto::etcdserverpb::alarm_request::AlarmAction;
 use etched_proto::etcdserverpb::{AlarmRequest, AlarmType};
+use etched_settings::Gate;
 use etched_wal::disk::Disk;
 use prost::Message as _;
 
@@ -20,7 +21,6 @@ use super::monitor;
 use crate::repair::evidence::damage::{DataFault, FullDisk};
 use crate::repair::evidence::files::RepairFiles;
 use crate::repair::protocol::survey::Survey;
-use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 use crate::store::upkeep::alarm;
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use etched_apply::error::Error;
 use etched_apply::fatal::Fatal;
+use etched_settings::Gate;
 use etched_wal::disk::Disk;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
@@ -16,7 +17,6 @@ use crate::repair::evidence::files::{PeersFile, RepairFiles};
 use crate::repair::evidence::history::{EMPTY_ORIGIN, LogHistory, UNRECORDED_ORIGIN};
 use crate::repair::protocol::StatusRequest;
 use crate::repair::protocol::survey::Survey;
-use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
 /// The polling interval for store damage while the `peers` file is being written. Also the minimum time between

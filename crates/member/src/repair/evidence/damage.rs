@@ -6,6 +6,7 @@ use etched_cluster::member::Member;
 use etched_datadir::error::StartError;
 use etched_datadir::paths::Paths;
 use etched_datadir::takeover::error::TakeOverError;
+use etched_settings::{Config, Gate};
 use etched_storage::Error as StorageError;
 use etched_system::shell_quote;
 use etched_wal::disk::Disk;
@@ -14,8 +15,6 @@ use serde::{Deserialize, Serialize};
 
 use super::history::LogHistory;
 use crate::repair::protocol::Caller;
-use crate::state::config::Config;
-use crate::state::gate::Gate;
 
 /// What has to be repaired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

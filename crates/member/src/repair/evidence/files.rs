@@ -19,6 +19,7 @@ use etched_datadir::kept::{self, CorruptDatabase};
 use etched_datadir::paths::{
     DAMAGE, LOST_ENTRIES, OUTVOTED, PEERS, Paths, QUARANTINE_SUFFIX, REPAIRS,
 };
+use etched_settings::Config;
 use etched_storage::locate_store;
 use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
 use serde::de::DeserializeOwned;
@@ -28,7 +29,6 @@ use super::damage::{Damage, DamageKind};
 use super::history::LogHistory;
 use super::removed_members::Removals;
 use crate::repair::protocol::refusal::{REPAIRS_MAX, REPAIRS_WINDOW};
-use crate::state::config::Config;
 
 /// Maximum number of repairs to remember. The oldest are dropped.
 const PAST_REPAIRS_MAX: usize = 1000;

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use etched_prometheus::Family;
+use etched_settings::Config;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
@@ -19,7 +20,6 @@ use super::rolling::RollingHashes;
 use super::unknown_peers::UnknownPeers;
 use crate::repair::protocol::ticket::{self, JoinSecret};
 use crate::state::clock;
-use crate::state::config::Config;
 
 /// How long a peer counts as under repair after its last request. A peer sends no requests while it starts up on its
 /// new store.

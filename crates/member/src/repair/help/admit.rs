@@ -11,6 +11,7 @@ use etched_audit::{Origin, Outcome};
 use etched_cluster::id;
 use etched_cluster::member::Member;
 use etched_proto::etcdserverpb as pb;
+use etched_settings::Config;
 use etched_transport::peer_urls;
 use prost::Message;
 
@@ -22,7 +23,6 @@ use crate::repair::evidence::repair_state::RepairState;
 use crate::repair::protocol::refusal::Refusal;
 use crate::repair::protocol::survey;
 use crate::repair::protocol::{JoinRequest, Joined};
-use crate::state::config::Config;
 use crate::state::member::MemberState;
 
 /// The hash of the cluster's token.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use etched_apply::error::Error;
 use etched_cluster::member::Member;
 use etched_proto::etcdserverpb as pb;
+use etched_settings::Gate;
 use http::HeaderValue;
 
 use super::{admit, sender};
@@ -19,7 +20,6 @@ use crate::cluster::leader;
 use crate::cluster::member_changes;
 use crate::repair::protocol::refusal::Refusal;
 use crate::repair::protocol::{self, ClusterView, PROMOTE, Status};
-use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
 /// Initial backoff between a learner's promotion requests.

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use etched_settings::Gate;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -19,7 +20,6 @@ use crate::repair::protocol::{
     Caller, ClusterView, JOIN, PROMOTE, ROLLING_HASH, RollingRequest, STATUS, STORE, STORE_HASH,
     Status, StatusRequest, StoreHashRequest, StoreRequest,
 };
-use crate::state::gate::Gate;
 use crate::state::identity::Identity;
 use crate::state::member::MemberState;
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use etched_cluster::member::Member;
+use etched_settings::Config;
 use futures_util::future::join_all;
 
 use crate::peers::links::client::{PeerClient, PeerRequest};
@@ -12,7 +13,6 @@ use crate::repair::evidence::history::LogHistory;
 use crate::repair::protocol::{
     self, CallError, Caller, ClusterView, STATUS, Standby, Status, StatusRequest,
 };
-use crate::state::config::Config;
 
 /// Returns the URLs of each peer: from the saved membership if there is one, otherwise from `--initial-cluster`.
 pub fn remote_peer_urls(config: &Config, saved: Option<&PeersFile>) -> Vec<Vec<String>> {

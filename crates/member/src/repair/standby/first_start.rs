@@ -12,12 +12,12 @@
 
 use etched_cluster::initial::ClusterState;
 use etched_datadir::error::StartError;
+use etched_settings::Config;
 
 use crate::repair::evidence::history::EMPTY_ORIGIN;
 use crate::repair::protocol::survey::{self, Survey};
 use crate::repair::protocol::{ClusterView, Joined, Standby, Status};
 use crate::start::bootstrap::initial_cluster::InitialCluster;
-use crate::state::config::Config;
 
 #[derive(Debug)]
 pub(super) enum FirstStart {

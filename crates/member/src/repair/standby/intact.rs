@@ -3,6 +3,7 @@
 
 use etched_datadir::error::StartError;
 use etched_datadir::paths::OUTVOTED;
+use etched_settings::Gate;
 use etched_wal::disk::Disk;
 
 use super::standby_state::{StandbyHost, StandbyState, Step, Wait, io};
@@ -12,7 +13,6 @@ use crate::repair::evidence::damage::{Damage, DamageKind, DataFault};
 use crate::repair::evidence::history::LogHistory;
 use crate::repair::protocol::survey::{self, Survey};
 use crate::repair::protocol::{CallError, Caller, Status};
-use crate::state::gate::Gate;
 
 pub(super) fn step<D: Disk>(
     state: &mut StandbyState<'_, D, impl StandbyHost>,

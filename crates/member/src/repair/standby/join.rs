@@ -1,6 +1,7 @@
 //! Obtains an id for a member without a usable WAL, then quarantines its old files.
 
 use etched_datadir::error::StartError;
+use etched_settings::Gate;
 use etched_wal::disk::Disk;
 
 use super::first_start::{self, FirstStart};
@@ -12,7 +13,6 @@ use crate::repair::protocol::survey::Survey;
 use crate::repair::protocol::{self, Caller, ClusterView, JOIN, JoinRequest, Joined};
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::state::clock;
-use crate::state::gate::Gate;
 
 /// A member listens for this many election timeouts before it forms a new cluster. Peers that already list it as a
 /// member connect within that time.

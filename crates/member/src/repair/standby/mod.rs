@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 
 use etched_datadir::error::StartError;
 use etched_datadir::paths::{DAMAGE, OUTVOTED};
+use etched_settings::{Config, Gate};
 use etched_wal::disk::Disk;
 
 use crate::corruption;
@@ -38,8 +39,6 @@ use crate::repair::protocol::ticket::JoinSecret;
 use crate::start::bootstrap::MemberParts;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::state::clock;
-use crate::state::config::Config;
-use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 pub use endpoints::StandbyEndpoints;
 pub use standby_state::StandbyHost;

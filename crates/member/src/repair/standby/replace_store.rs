@@ -17,6 +17,7 @@ use etched_datadir::import;
 use etched_datadir::kept::CorruptDatabase;
 use etched_datadir::load::OpenStore;
 use etched_proto::etcdserverpb::Metadata;
+use etched_settings::Config;
 use etched_wal::disk::{Disk, OpenMode};
 use etched_wal::{HardState, SnapshotMark, Wal};
 use prost::Message as _;
@@ -27,7 +28,6 @@ use crate::repair::evidence::damage::{Damage, DamageKind};
 use crate::repair::evidence::files::{RepairFiles, quarantine_pattern};
 use crate::repair::evidence::history::{EMPTY_ORIGIN, FIRST_TERM, LogHistory};
 use crate::repair::protocol::Caller;
-use crate::state::config::Config;
 
 /// The WAL of a member that is not running.
 #[derive(Debug, Clone)]
@@ -118,10 +118,8 @@ impl LocalLog {
         if self.contains(mark) {
             return Ok(etched_wal::make_durable(disk, dir)?);
         }
-        let options = etched_wal::Options {
-            applied_index: u64::MAX,
-            ..crate::state::config::wal_options(config)
-        };
+        let options =
+            etched_wal::Options { applied_index: u64::MAX, ..etched_settings::wal_options(config) };
         let (wal, contents) = Wal::open(disk.clone(), dir, &self.mark, &options)?;
         let old_state = contents.hard_state;
         assert!(mark.index >= old_state.commit, "a repair drops no committed entry");

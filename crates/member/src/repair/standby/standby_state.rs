@@ -9,6 +9,7 @@ use etched_cluster::initial::ClusterState;
 use etched_datadir::error::StartError;
 use etched_datadir::load::OpenedFile;
 use etched_datadir::paths::Paths;
+use etched_settings::{Config, Gate};
 use etched_storage::Options;
 use etched_system::shell_quote;
 use etched_wal::disk::{Disk, OpenMode};
@@ -25,8 +26,6 @@ use crate::repair::protocol::ticket::{self, JoinSecret};
 use crate::repair::protocol::{Standby, Status};
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::state::clock;
-use crate::state::config::Config;
-use crate::state::gate::Gate;
 
 /// Maximum number of processes to query, however many have contacted this member.
 const PEERS_MAX: usize = 64;

@@ -10,8 +10,7 @@ use etched_cluster::initial::ClusterState;
 use etched_cluster::member::Member;
 use etched_cluster::{id, same_urls};
 use etched_datadir::error::StartError;
-
-use crate::state::config::Config;
+use etched_settings::Config;
 
 /// The cluster of a member at its first start.
 #[derive(Debug, Clone, PartialEq)]

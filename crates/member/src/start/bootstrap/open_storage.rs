@@ -11,12 +11,12 @@ use etched_datadir::paths::Paths;
 use etched_datadir::prepared::PreparedIndex;
 use etched_datadir::takeover::{self, LockedDatabase, two_logs};
 use etched_mvcc::IndexLoader;
+use etched_settings::Config;
 use etched_storage::{FORMAT_VERSION, OpenedState, Storage};
 use etched_wal::disk::Disk;
 
 use crate::peers::links::received_snapshots::ReceivedSnapshots;
 use crate::peers::receive_snapshot;
-use crate::state::config::Config;
 
 /// The opened database file.
 pub struct OpenedStorage {

@@ -12,13 +12,13 @@ use std::time::Duration;
 use etched_cluster::member::Member;
 use etched_cluster::version::{self, Version};
 use etched_datadir::error::StartError;
+use etched_settings::Config;
 use tokio::task::JoinSet;
 
 use crate::cluster::older_etcd_releases::{self, ClusterConditions, UnsafeRelease};
 use crate::cluster::peer_versions::{downgrade_enabled, fetch_versions};
 use crate::peers::links::client::{PeerClient, PeerRequest, PeerResponse};
 use crate::start::bootstrap::initial_cluster::{ExistingCluster, InitialCluster, remote_peer_urls};
-use crate::state::config::Config;
 
 /// Timeout for fetching the member list from a peer, as in etcd.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);

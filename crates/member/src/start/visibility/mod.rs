@@ -9,10 +9,10 @@ mod probe;
 
 use std::time::{Duration, Instant};
 
+use etched_settings::Gate;
 use futures_util::future::join_all;
 
 use crate::state::clock;
-use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 use probe::VoterState;
 

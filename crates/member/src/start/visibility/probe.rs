@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use etched_cluster::member::Member;
 use etched_proto::etcdserverpb as pb;
+use etched_settings::Config;
 use etched_transport::Error;
 use futures_util::future::join_all;
 use http::{HeaderValue, StatusCode, Uri};
@@ -23,7 +24,6 @@ use crate::peers::links::client::{
     CLUSTER_ID, GRPC_PREFIX_BYTES, PeerClient, PeerRequest, PeerResponse,
 };
 use crate::repair::protocol::{Caller, STATUS, Status, StatusRequest};
-use crate::state::config::Config;
 use crate::state::identity::Identity;
 
 /// The probed state of a voter. If several URLs respond, the greatest value wins.

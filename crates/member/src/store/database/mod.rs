@@ -11,12 +11,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use etched_mvcc::Reader;
+use etched_settings::Config;
 use etched_storage::Storage;
 use etched_system::{FileThread, PinnedPaths};
 use etched_wal::NeededSegments;
 use parking_lot::Mutex;
 
-use crate::state::config::Config;
 use crate::store::database::disk_state::DiskState;
 use crate::store::database::file_sizes::FileSizes;
 use crate::store::database::flush_queue::FlushQueue;

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use etched_apply::raft_request::{RequestKind, encode_message};
 use etched_cluster::initial::InitialMember;
 use etched_proto::{etcdserverpb as pb, raftpb};
+use etched_settings::Config;
 use etched_sim::{Loss, Rng, SimDisk};
 
 use crate::raft::stepped::{SteppedMember, Thread};
-use crate::state::config::Config;
 use crate::testing;
 
 type Member = SteppedMember<SimDisk>;

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use etched_datadir::kept;
 use etched_failpoints::{Failpoint, hit};
 use etched_proto::etcdserverpb::AlarmType;
+use etched_settings::Gate;
 use etched_storage::RetiredFile;
 use etched_system::size_text;
 use etched_wal::disk::{DiskFile as _, PinnedDisk, RealFile};
@@ -26,7 +27,6 @@ use crate::lifecycle::{Impairment, Transition};
 use crate::raft::interface::handle::RaftHandle;
 use crate::state::background::Throttle;
 use crate::state::clock;
-use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 use crate::store::database::Store;
 

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use etched_settings::Config;
 use etched_storage::Storage;
 use etched_wal::disk::{Disk as _, RealDisk};
 
-use crate::state::config::Config;
 use crate::state::space::Space;
 use crate::store::database::VolumeSizes;
 

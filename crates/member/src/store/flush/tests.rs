@@ -10,11 +10,11 @@ use etched_apply::raft_request::RequestKind;
 use etched_cluster::member::Member;
 use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_proto::etcdserverpb as pb;
+use etched_settings::Config;
 use etched_sim::{Loss, SimDisk};
 
 use crate::raft::interface::event::{Event, Waiter};
 use crate::raft::stepped::SteppedMember;
-use crate::state::config::Config;
 use crate::state::member::MemberState;
 use crate::store::database::disk_state::FileState;
 use crate::testing;

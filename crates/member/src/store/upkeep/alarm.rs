@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use etched_datadir::paths::Paths;
 use etched_proto::etcdserverpb::AlarmType;
+use etched_settings::{Config, Gate};
 use etched_storage::Margin;
 use etched_system::PinnedPaths;
 use rustix::fs::OFlags;
@@ -18,8 +19,6 @@ use super::on_thread;
 use crate::cluster::proposer::Proposer;
 use crate::state::background::Threads;
 use crate::state::clock::{self, JobTicker};
-use crate::state::config::Config;
-use crate::state::gate::Gate;
 use crate::store::database::Store;
 
 const GATE: Gate = Gate::AutoDisarm;

@@ -7,12 +7,11 @@ use std::time::{Duration, Instant};
 
 use etched_mvcc::Reader;
 use etched_proto::etcdserverpb::{AlarmType, CompactionRequest};
+use etched_settings::{AutoCompaction, Config, Gate};
 
 use super::near_quota::{Sample, Schedule};
 use crate::cluster::proposer::Proposer;
 use crate::state::clock::{self, JobTicker};
-use crate::state::config::{AutoCompaction, Config};
-use crate::state::gate::Gate;
 use crate::store::database::Store;
 
 const GATE: Gate = Gate::CompactNearQuota;

@@ -7,12 +7,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etched_mvcc::Reader;
+use etched_settings::{Config, Gate};
 
 use super::on_thread;
 use crate::state::background::Threads;
 use crate::state::clock::{self, JobTicker};
-use crate::state::config::Config;
-use crate::state::gate::Gate;
 use crate::store::database::Store;
 use crate::store::flush::defragment::Error;
 

@@ -3,8 +3,8 @@
 //! Only the gateway asks for credentials. Enabling authentication therefore opens only the gateway to all pages, along
 //! with the probes and the version.
 
-use etched_member::state::config::Config;
 use etched_net::browser::{is_same_origin, page_origin};
+use etched_settings::Config;
 use http::header::HeaderValue;
 use http::{HeaderMap, Request};
 

@@ -9,10 +9,9 @@ use etched_member::auth::root_user;
 use etched_member::cluster::setting_warnings;
 use etched_member::repair::evidence::repair_state::{metrics, render_free_space};
 use etched_member::state::clock;
-use etched_member::state::config::AutoCompaction;
-use etched_member::state::gate::Gate;
 use etched_prometheus::Family;
 use etched_proto::keys;
+use etched_settings::{AutoCompaction, Gate};
 
 use crate::state::Api;
 

@@ -3,11 +3,11 @@
 use etched_apply::error::Error;
 use etched_member::lifecycle::{Impairment, Lifecycle, Phase, StopReason};
 use etched_member::raft::interface::handle::RaftHandle;
-use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 use etched_member::state::reads::Reads;
 use etched_member_metrics::Metrics;
 use etched_proto::etcdserverpb::AlarmType;
+use etched_settings::Config;
 use http::{Response, StatusCode};
 
 use etched_net::grpc::Body;

@@ -16,9 +16,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 use etched_prometheus::Process;
+use etched_settings::Config;
 use etched_transport::Transport;
 use http::header::{CONNECTION, DATE, EXPECT, HOST, HeaderValue, ORIGIN};
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};

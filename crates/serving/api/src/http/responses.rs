@@ -2,7 +2,7 @@
 
 use etched_member::cluster::own_version;
 use etched_member::state::cluster::SharedCluster;
-use etched_member::state::config::Config;
+use etched_settings::Config;
 use http::header::{ALLOW, HeaderValue, LOCATION};
 use http::{Method, Request, Response, StatusCode};
 

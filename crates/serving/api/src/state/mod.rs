@@ -21,9 +21,9 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use etched_member::corruption::PEER_HASHES_MAX;
-use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 use etched_net::budget::ConnectionBudget;
+use etched_settings::Config;
 use etched_system::Budgets;
 use tokio::sync::Semaphore;
 use tonic::Code;

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use etched_apply::raft_request::{self, RequestKind};
 use etched_consensus::Entry;
 use etched_member::raft::stepped::Error;
-use etched_member::state::config::Config;
 use etched_proto::etcdserverpb as pb;
+use etched_settings::Config;
 use etched_sim::{Loss, SimDisk};
 use prost::Message;
 

@@ -3,7 +3,7 @@
 use etched_fuzz::Rng;
 use etched_member::peers::links::received_snapshots::ReceivedSnapshots;
 use etched_member::raft::stepped::Error;
-use etched_member::state::config::Config;
+use etched_settings::Config;
 use etched_sim::{Loss, SimDisk};
 use etched_wal::SnapshotMark;
 

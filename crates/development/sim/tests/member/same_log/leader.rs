@@ -3,8 +3,8 @@
 use etched_cluster::initial::InitialMember;
 use etched_consensus::Entry;
 use etched_member::start::bootstrap::initial_cluster::InitialCluster;
-use etched_member::state::config::Config;
 use etched_proto::raftpb::{self, MessageType};
+use etched_settings::Config;
 use etched_wal::SnapshotMark;
 
 /// The number of running members.

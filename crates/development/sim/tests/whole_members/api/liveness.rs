@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use etched_consensus::DISK_STALL_MAX;
-use etched_member::state::config::Config;
+use etched_settings::Config;
 use tokio::time::Instant;
 
 use super::plan::Fault;

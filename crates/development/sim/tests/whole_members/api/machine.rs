@@ -8,7 +8,7 @@ use std::time::Duration;
 use etched_api::state::Api;
 use etched_cluster::initial::InitialMember;
 use etched_member::raft::stepped::Thread;
-use etched_member::state::config::Config;
+use etched_settings::Config;
 use etched_sim::{Loss, SimDisk};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use etched_authentication::AuthConfig;
 use etched_fuzz::Rng;
-use etched_member::state::config::Config;
-use etched_member::state::gate::Gate;
+use etched_settings::{Config, Gate};
 use etched_system::Budgets;
 
 use super::client::Style;

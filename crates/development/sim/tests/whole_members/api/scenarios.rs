@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use etched_fuzz::Rng;
-use etched_member::state::gate::Gate;
+use etched_settings::Gate;
 use etched_system::Budgets;
 
 use super::Goal;

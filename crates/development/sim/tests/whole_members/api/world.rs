@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use etched_member::lifecycle::Phase;
-use etched_member::state::gate::Gate;
+use etched_settings::Gate;
 use tokio::sync::Notify;
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::Instant;

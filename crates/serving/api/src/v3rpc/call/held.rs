@@ -2,10 +2,10 @@
 //! its encoded form, so a refusal builds nothing.
 
 use etched_apply::error::Error;
-use etched_member::state::config::Config;
 use etched_net::grpc::Method;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::txn::Counts;
+use etched_settings::Config;
 use tonic::Status;
 
 use super::{malformed, rewrite_like_etcd};

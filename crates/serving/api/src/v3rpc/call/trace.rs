@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etched_member::spans::steps::{Steps, Waits};
-use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 use etched_mvcc::check;
 use etched_net::grpc::{Body, ChunkSource, Method};
 use etched_proto::schema::Schema;
 use etched_proto::{text, txn};
+use etched_settings::Config;
 use pin_project_lite::pin_project;
 use tonic::{Code, Status};
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use etched_apply::error::Error;
 use etched_member::state::backlog::Backlog;
-use etched_member::state::config::Config;
 use etched_member::state::space::Space;
+use etched_settings::Config;
 
 /// Below this much free disk space, a commit may be blocked waiting for space. The value exceeds the size of all
 /// pending records plus the disk space that the database keeps in reserve.

@@ -11,7 +11,6 @@ use etched_apply::response::Outcome;
 use etched_authentication::{Credentials, HasCredentials};
 use etched_member::spans;
 use etched_member::state::cluster::SharedCluster;
-use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 use etched_member::store::compaction;
 use etched_member_metrics::TimedRequest;
@@ -20,6 +19,7 @@ use etched_permissions::Action;
 use etched_proto::as_go::Malformed;
 use etched_proto::raw::{RawRangeResponse, RawTxnResponse};
 use etched_proto::{etcdserverpb as pb, quotas, txn};
+use etched_settings::Config;
 use tokio::time::Instant;
 use tonic::Status;
 

@@ -6,7 +6,7 @@ use etched_api::http::half_close::PARTIAL_REQUEST_TIMEOUT;
 use etched_apply::error::Error;
 use etched_authentication::Credentials;
 use etched_member::lifecycle::Impairment;
-use etched_member::state::gate::Gate;
+use etched_settings::Gate;
 use http::HeaderValue;
 use tokio::time::Instant;
 use tonic::{Code, Status};

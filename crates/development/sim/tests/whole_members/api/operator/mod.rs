@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use etched_fuzz::Rng;
-use etched_member::state::gate::Gate;
+use etched_settings::Gate;
 
 use super::plan::{Action, Auth, FAR, Kind, Plan};
 use super::world::World;

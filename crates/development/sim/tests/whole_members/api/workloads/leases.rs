@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use etched_apply::error::Error;
 use etched_fuzz::Rng;
-use etched_member::state::gate::Gate;
 use etched_proto::etcdserverpb as pb;
+use etched_settings::Gate;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Status;
 
