@@ -303,6 +303,7 @@ func TestKeysRejectsAmbiguousArguments(t *testing.T) {
 		"--prefix is empty":          "restore --revision 1 --prefix=",
 		"--from is empty":            "history a --from=",
 		"--shown is empty":           "import file --apply --shown=",
+		"the preview printed":        "import file --apply --shown 1",
 		"--shown needs --apply":      "import file --shown 1",
 		"in exactly one way":         "export",
 		"exactly one way":            "history a --prefix b",

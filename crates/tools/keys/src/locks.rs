@@ -36,8 +36,11 @@ pub(crate) fn is_named_like_lock(kv: &KeyValue) -> bool {
     kv.lease != 0 && (lock_name(&kv.key, kv.lease).is_some() || has_lock_word(&kv.key))
 }
 
-/// Like `is_named_like_lock`, but also matches any leased key whose value is empty or looks like a binary UUID.
+/// Like `is_named_like_lock`, but also matches any leased key whose value is empty or looks like a binary UUID, and the
+/// Lease objects with which Kubernetes elects leaders.
 pub fn may_be_lock(kv: &KeyValue) -> bool {
     let is_token = kv.value.is_empty() || (kv.value.len() == 16 && !kv.value.is_ascii());
-    is_named_like_lock(kv) || (kv.lease != 0 && is_token)
+    is_named_like_lock(kv)
+        || (kv.lease != 0 && is_token)
+        || kv.key.starts_with(b"/registry/leases/")
 }

@@ -12,7 +12,7 @@ pub struct Rules {
     pub writes_locks: bool,
     /// Whether a key is no lock if only its value looks like one. A service's key can have an empty value too.
     pub trusts_names: bool,
-    /// Whether a key of a running client may be deleted, or detached from its lease.
+    /// Whether a key of a running client may be deleted, or taken from its lease.
     pub removes_leased: bool,
     /// Whether a lease that has ended is granted again for its keys.
     pub grants_leases: bool,
@@ -26,7 +26,7 @@ pub enum Skip {
     /// The key exists only in the cluster.
     Extra,
     Lock,
-    /// The key has a lease in the cluster, and none in the source.
+    /// The key has a lease in the cluster, and another one or none in the source.
     Leased,
     /// The key's lease in the source has ended.
     EndedLease,
@@ -39,11 +39,11 @@ impl Rules {
         let Difference { old, new } = difference;
         let looks_like_lock = if self.trusts_names { is_named_like_lock } else { may_be_lock };
         let is_lock = old.iter().chain(new).any(looks_like_lock);
-        let [had_lease, has_lease] = [old, new].map(|kv| kv.iter().any(|kv| kv.lease != 0));
+        let [held, wanted] = [old, new].map(|kv| kv.as_ref().map_or(0, |kv| kv.lease));
         match difference.action() {
             _ if is_lock && !self.writes_locks => Some(Skip::Lock),
+            _ if held != 0 && held != wanted && !self.removes_leased => Some(Skip::Leased),
             _ if has_lease_ended && !self.grants_leases => Some(Skip::EndedLease),
-            _ if had_lease && !has_lease && !is_lock && !self.removes_leased => Some(Skip::Leased),
             Action::Overwrite if !self.overwrites => Some(Skip::Exists),
             Action::Delete if !self.deletes => Some(Skip::Extra),
             _ => None,
@@ -79,11 +79,24 @@ mod tests {
         for (old, new) in [(None, Some(7)), (Some(7), None), (Some(7), Some(0)), (Some(0), Some(7))]
         {
             assert_eq!(skip(rules, "/job/7", old, new), Some(Skip::Lock));
-            assert_eq!(skip(Rules { writes_locks: true, ..rules }, "/job/7", old, new), None);
+            let if_held = (old == Some(7)).then_some(Skip::Leased);
+            assert_eq!(skip(Rules { writes_locks: true, ..rules }, "/job/7", old, new), if_held);
         }
         assert_eq!(skip(rules, "/locks/setting", Some(0), None), None);
         assert_eq!(skip(rules, "/a", Some(7), None), Some(Skip::Leased));
         assert_eq!(skip(rules, "/a", Some(7), Some(0)), Some(Skip::Leased));
         assert_eq!(skip(rules, "/a", None, Some(9)), Some(Skip::EndedLease));
+        assert_eq!(skip(rules, "/registry/leases/a/b", Some(0), Some(0)), Some(Skip::Lock));
+    }
+
+    #[test]
+    fn running_service_keeps_its_key_when_an_earlier_lease_returns() {
+        let rules = Rules { overwrites: true, grants_leases: true, ..Rules::default() };
+        for earlier in [8, 9] {
+            assert_eq!(skip(rules, "/a", Some(7), Some(earlier)), Some(Skip::Leased));
+            let allowed = Rules { removes_leased: true, ..rules };
+            assert_eq!(skip(allowed, "/a", Some(7), Some(earlier)), None);
+        }
+        assert_eq!(skip(rules, "/a", Some(7), Some(7)), None);
     }
 }

@@ -145,6 +145,11 @@ impl Restore<'_> {
         let apply = self.args.get(&APPLY);
         match plan.counts.total() {
             0 if plan.done > 0 => "nothing to restore: no previewed change remains".to_owned(),
+            // Keys that were changed after that revision are not compared.
+            0 if self.options.shown.is_some() => format!(
+                "nothing to restore: the preview at revision {} has no changes; compare again without --shown to see later ones",
+                plan.revision
+            ),
             0 if !plan.skipped.is_empty() => {
                 format!("nothing to restore: only the skipped keys differ from revision {from}")
             }

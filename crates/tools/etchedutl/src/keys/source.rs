@@ -85,7 +85,7 @@ pub(super) fn selected_keys(
             Ok(KeyRange::with_prefix(prefix.as_bytes()))
         }
         _ => Err(Failure::BadArguments(
-            "select the keys in exactly one way, such as --prefix PREFIX or --all".to_owned(),
+            "select the keys in exactly one way, such as --prefix PREFIX or --all; restore and diff take one key as --only-key".to_owned(),
         )),
     }
 }

@@ -3,6 +3,7 @@
 //! A preview ends with a value for `--shown`: the cluster's revision, and a checksum of the writes. With it, the second
 //! run makes exactly the previewed writes or none, even if the file was edited or "5m ago" has moved on.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::io::{self, Read};
 use std::rc::Rc;
@@ -16,6 +17,7 @@ use etched_keys::plan::{Options, Plan, Stopped};
 use etched_keys::rules::{Rules, Skip};
 use etched_keys::write::Limits;
 use etched_keys::{Connection, Counts, Error, KeyRange, Rows};
+use futures_util::StreamExt as _;
 use serde_json::json;
 
 use super::source::{self, MOMENT_FLAGS, ONLY_KEY, Source, selected_keys};
@@ -31,11 +33,11 @@ flags! {
 
     APPLY = "apply", bool, "", "Write the changes. Without this flag, they are only shown";
     SHOWN = "shown", String, "",
-        "With --apply: the value that the preview printed, a revision after which no key may have changed, or now. Required to overwrite or delete";
+        "With --apply: the value that the preview printed, or now. Required to overwrite or delete";
     OVERWRITE = "overwrite", bool, "", "Also replace the values of existing keys";
     DELETE = "delete", bool, "", "Also delete the keys that the source does not have";
     INCLUDE_LEASED = "include-leased", bool, "",
-        "Let --overwrite and --delete affect keys that have a lease in the cluster, but none in the source";
+        "Let --overwrite and --delete affect keys that have a lease in the cluster, and another one or none in the source";
     GRANT_LEASES = "grant-leases", bool, "",
         "Also write the keys whose lease has ended, and grant that lease again";
     ALLOW_LOCK = "allow-lock", bool, "",
@@ -84,9 +86,17 @@ pub(super) async fn restore(args: &ParsedArguments, report: &Report) -> Result<(
     if let Some(timeline) = state.timeline {
         check_cluster(args, &cluster, &keys, timeline).await.map_err(Failure::Failed)?;
     }
-    let rows = report.counted("comparing", state.rows(), state.count());
+    let has_keys = Cell::new(false);
+    let rows = state.rows().inspect(|_| has_keys.set(true)).boxed_local();
+    let rows = report.counted("comparing", rows, state.count());
     let name = format!("revision {}", state.revision);
-    request.run(&cluster, (&keys, rows), &name, state.view()).await
+    request.run(&cluster, (&keys, rows), &name, state.view()).await?;
+    if !has_keys.get() {
+        report.note(&format!("{name} has none of the selected keys: check their spelling"));
+    } else if spec == RevisionSpec::Last && state.timeline.is_some() {
+        report.note(&format!("{name} is the last one in the backup: --at selects an earlier one"));
+    }
+    Ok(())
 }
 
 pub(super) async fn import(args: &ParsedArguments, report: &Report) -> Result<(), Failure> {
@@ -152,7 +162,7 @@ impl<'r> Request<'r> {
             return Err(Failure::BadArguments("--shown needs --apply".to_owned()));
         }
         let (shown, checksum) = parse_shown(args.text(&SHOWN)).ok_or_else(|| {
-            let text = "--shown must be the value that the preview printed, a revision, or now";
+            let text = "--shown must be the value that the preview printed, or now";
             Failure::BadArguments(text.to_owned())
         })?;
         let rules = Rules {
@@ -224,8 +234,13 @@ impl<'r> Request<'r> {
         let (report, plan) = (self.report, &preview.plan);
         for (reason, count) in &plan.skipped {
             let (_, text, flag) = describe(*reason);
+            let danger = match reason {
+                Skip::Lock => ", but a lock can then block clients, or get two holders",
+                Skip::Leased => ", and takes them from their running clients",
+                _ => "",
+            };
             report.summary(&format!(
-                "skipped {} ({text}): --{flag} includes such keys",
+                "skipped {} ({text}): --{flag} includes such keys{danger}",
                 counted(*count, "key")
             ));
         }
@@ -274,14 +289,15 @@ impl<'r> Request<'r> {
     }
 }
 
-/// Parses the revision and the checksum in `--shown`, each of which is optional.
+/// Parses the revision and the checksum in `--shown`. A revision alone is invalid: that of the source, which is an easy
+/// slip, would hide exactly the changes to be undone.
 fn parse_shown(text: &str) -> Option<(Option<i64>, Option<u32>)> {
-    let (revision, checksum) = match text.split_once('-') {
-        _ if matches!(text, "" | "now") => return Some((None, None)),
-        Some((revision, checksum)) => (revision, Some(u32::from_str_radix(checksum, 16).ok()?)),
-        None => (text, None),
-    };
-    Some((Some(revision.parse().ok().filter(|revision| *revision > 0)?), checksum))
+    if matches!(text, "" | "now") {
+        return Some((None, None));
+    }
+    let (revision, checksum) = text.split_once('-')?;
+    let revision = revision.parse().ok().filter(|revision| *revision > 0)?;
+    Some((Some(revision), Some(u32::from_str_radix(checksum, 16).ok()?)))
 }
 
 /// Returns a reason's name in JSON, its text, and the flag that overrides it.
@@ -327,11 +343,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shown_is_a_preview_or_a_revision_or_now() {
+    fn shown_is_a_preview_or_now() {
         assert_eq!(parse_shown("12-0000000a"), Some((Some(12), Some(10))));
-        assert_eq!(parse_shown("12"), Some((Some(12), None)));
         assert_eq!(parse_shown("now"), Some((None, None)));
-        for text in ["0", "-1", "12-", "12-x", "yes"] {
+        for text in ["12", "0-1", "-1", "12-", "12-x", "yes"] {
             assert_eq!(parse_shown(text), None, "{text}");
         }
     }
