@@ -11,6 +11,9 @@
 //! | over 7/8 | Only connections that hold less than [`LIGHT_BYTES`] get further calls. |
 //! | all | Connections are closed until a sixteenth is free, in the order of [`Rank`]. |
 //!
+//! Idle connections may keep a sixteenth of the budget. The others count as leaked. They are closed before a call is
+//! refused, and before any other connection.
+//!
 //! A [brief](Span) call is judged without the lasting calls of its connection, so that a client's own watches cannot
 //! keep it from renewing a lease or releasing a lock.
 //!
@@ -36,6 +39,8 @@ const LIGHT_BYTES: usize = 256 << 10;
 const BUFFER_WEIGHT: usize = 2;
 /// A connection is idle once it has had no call for this long.
 const IDLE_AFTER: Duration = Duration::from_secs(30);
+/// After a search has found too few leaked connections, calls are refused without another search for this long.
+const SEARCH_PAUSE: Duration = Duration::from_secs(1);
 
 /// The refusal of a call. It holds the size of the budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -66,6 +71,8 @@ pub struct ConnectionBudget {
     closing: AtomicUsize,
     /// The address that held the most when connections were last closed.
     heaviest: Mutex<Option<IpAddr>>,
+    /// The earliest time for the next search for leaked connections.
+    next_search: Mutex<Instant>,
     /// The accounts by their numbers, which increase.
     accounts: Mutex<BTreeMap<u64, Weak<AccountState>>>,
 }
@@ -77,6 +84,7 @@ impl ConnectionBudget {
             used: AtomicUsize::new(0),
             closing: AtomicUsize::new(0),
             heaviest: Mutex::default(),
+            next_search: Mutex::new(Instant::now()),
             accounts: Mutex::default(),
         })
     }
@@ -113,39 +121,83 @@ impl ConnectionBudget {
     }
 
     /// Closes connections until a sixteenth of the budget is free, so that this search is rare. `cause` has just grown.
-    /// It is spared if it holds little, because it may be a client that reconnects during a flood.
     #[cold]
     fn make_room(&self, cause: &AccountState) {
+        let ranked = self.rank(cause);
+        let heaviest = ranked.iter().max_by_key(|(rank, _)| rank.address_bytes);
+        let Some((_, heaviest)) = heaviest else { return };
+        *self.heaviest.lock() = heaviest.address;
+        self.close_down_to(self.bytes - self.bytes / 16, ranked);
+    }
+
+    /// Closes leaked connections until a sixteenth of the budget is left before any call is refused.
+    #[cold]
+    fn close_leaked(&self, caller: &AccountState) {
+        let mut next_search = self.next_search.lock();
+        if Instant::now() < *next_search {
+            return;
+        }
+        let mut ranked = self.rank(caller);
+        ranked.retain(|(rank, _)| rank.is_leaked);
+        let target = self.bytes / 16 * 11;
+        if self.close_down_to(target, ranked) < self.bytes / 16 {
+            *next_search = Instant::now() + SEARCH_PAUSE;
+        }
+    }
+
+    /// Returns the open accounts in ascending order. `cause` is left out if it holds little, because it may be a client
+    /// that reconnects during a flood.
+    fn rank(&self, cause: &AccountState) -> Vec<(Rank, Arc<AccountState>)> {
         let accounts: Vec<_> = self.accounts.lock().values().filter_map(Weak::upgrade).collect();
+        let now = Instant::now();
         let mut by_address = BTreeMap::new();
         let mut ranked = Vec::new();
-        for account in &accounts {
+        for account in accounts {
             let usage = *account.usage.lock();
             if usage.is_closed {
                 continue;
             }
             *by_address.entry(account.address).or_insert(0) += usage.total();
-            if account.number != cause.number || usage.total() >= LIGHT_BYTES {
-                ranked.push((account, usage));
+            let is_cause = account.number == cause.number;
+            if !is_cause || usage.total() >= LIGHT_BYTES {
+                let rank = Rank {
+                    is_leaked: false,
+                    address_bytes: 0,
+                    large_buffers: Some(usage.buffers).filter(|bytes| *bytes >= LIGHT_BYTES),
+                    is_idle: !is_cause && usage.calls == 0 && now - usage.last_call >= IDLE_AFTER,
+                    number: account.number,
+                };
+                ranked.push((rank, account));
             }
         }
-        let now = Instant::now();
-        ranked.sort_by_cached_key(|(account, usage)| Rank {
-            address_bytes: by_address[&account.address],
-            large_buffers: Some(usage.buffers).filter(|bytes| *bytes >= LIGHT_BYTES),
-            is_idle: usage.calls == 0 && now - usage.last_call >= IDLE_AFTER,
-            number: account.number,
-        });
-        let Some(address) = ranked.last().map(|(account, _)| account.address) else { return };
-        *self.heaviest.lock() = address;
-        let mut closed = 0;
-        while self.used() > self.bytes - self.bytes / 16
-            && let Some((account, _)) = ranked.pop()
+        for (rank, account) in &mut ranked {
+            rank.address_bytes = by_address[&account.address];
+        }
+        ranked.sort_unstable_by_key(|(rank, _)| *rank);
+        let mut idle_bytes = 0;
+        for (rank, account) in ranked.iter_mut().filter(|(rank, _)| rank.is_idle) {
+            idle_bytes += account.usage.lock().total();
+            rank.is_leaked = idle_bytes > self.bytes / 16;
+        }
+        ranked.sort_by_key(|(rank, _)| *rank);
+        ranked
+    }
+
+    /// Closes the last of `ranked` until at most `target` bytes are in use. Returns the bytes that they held.
+    fn close_down_to(&self, target: usize, mut ranked: Vec<(Rank, Arc<AccountState>)>) -> usize {
+        let address = ranked.last().and_then(|(_, account)| account.address);
+        let (mut closed, mut bytes) = (0, 0);
+        while self.used() > target
+            && let Some((_, account)) = ranked.pop()
         {
+            bytes += account.usage.lock().total();
             account.close();
             closed += 1;
         }
-        self.log_closed(closed, address);
+        if closed > 0 {
+            self.log_closed(closed, address);
+        }
+        bytes
     }
 
     /// Whether closed connections still hold much memory, and `address` was the cause.
@@ -164,8 +216,10 @@ impl ConnectionBudget {
 }
 
 /// The connection with the highest rank is closed first. The fields are compared in order.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
+    /// The connection is idle, and not among the lowest in rank that fit into a sixteenth of the budget.
+    is_leaked: bool,
     /// What all connections from the same IP address hold.
     address_bytes: usize,
     /// The client has left this much unread or incomplete.
@@ -241,17 +295,25 @@ impl AccountState {
 
     fn admits(&self, span: Span, bytes: usize) -> bool {
         let budget = self.budget.bytes;
-        let used = self.budget.used() + bytes;
         let own = || {
             let usage = self.usage.lock();
             let ignored = if span == Span::Brief { usage.lasting } else { 0 };
             usage.total() - ignored + bytes
         };
-        // One call may need a quarter at most, because its copies are not all counted.
-        bytes <= budget / 4
-            && (used <= budget / 4 * 3
+        let fits = || {
+            let used = self.budget.used() + bytes;
+            used <= budget / 4 * 3
                 || own() < LIGHT_BYTES
-                || used <= budget / 8 * 7 && own() < budget / 16)
+                || used <= budget / 8 * 7 && own() < budget / 16
+        };
+        // One call may need a quarter at most, because its copies are not all counted.
+        if bytes > budget / 4 {
+            return false;
+        }
+        fits() || {
+            self.budget.close_leaked(self);
+            fits()
+        }
     }
 }
 
@@ -407,6 +469,8 @@ impl Buf for Unsent {
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
+
     use super::*;
 
     const MIB: usize = 1 << 20;
@@ -496,5 +560,75 @@ mod tests {
         let new: Vec<_> = (0..200).map(|_| open(&budget, 1)).collect();
         assert!(!new.iter().chain(&leaked[298..]).any(Account::is_closed));
         leaked[297].closed().await;
+    }
+
+    /// Opens `count` connections, spread over the addresses in `hosts`, and lets them become idle.
+    async fn idle(budget: &Arc<ConnectionBudget>, hosts: Range<u8>, count: usize) -> Vec<Account> {
+        let accounts = hosts.cycle().take(count).map(|host| open(budget, host)).collect();
+        tokio::time::advance(IDLE_AFTER).await;
+        accounts
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn leaked_connections_are_closed_before_a_call_is_refused() {
+        let budget = ConnectionBudget::new(16 * MIB);
+        let [healthy, pooled] = [1, 2].map(|host| open(&budget, host));
+        let _leaked = idle(&budget, 3..4, 600).await;
+        let _first = healthy.admit(Span::Brief, MIB).expect("leaked connections make room");
+        assert!(fill(&healthy).len() * (8 << 10) > 9 * MIB);
+        assert!(!healthy.is_closed() && !pooled.is_closed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn greedy_client_does_not_displace_a_few_idle_connections() {
+        let budget = ConnectionBudget::new(16 * MIB);
+        let pool = idle(&budget, 1..2, 39).await;
+        let _calls = fill(&open(&budget, 2));
+        assert!(!pool.iter().any(Account::is_closed));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn call_that_can_never_fit_closes_nothing() {
+        let budget = ConnectionBudget::new(16 * MIB);
+        let leaked = idle(&budget, 1..2, 600).await;
+        assert!(open(&budget, 2).admit(Span::Brief, 5 * MIB).is_err());
+        assert!(!leaked.iter().any(Account::is_closed));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn search_for_leaked_connections_pauses_after_it_has_found_none() {
+        let budget = ConnectionBudget::new(16 * MIB);
+        let _leaked: Vec<_> = (0..600).map(|_| open(&budget, 1)).collect();
+        let healthy = open(&budget, 2);
+        for (wait, is_admitted) in [
+            (IDLE_AFTER.saturating_sub(SEARCH_PAUSE / 2), false),
+            (SEARCH_PAUSE / 2, false),
+            (SEARCH_PAUSE / 2, true),
+        ] {
+            tokio::time::advance(wait).await;
+            assert_eq!(healthy.admit(Span::Brief, MIB).is_ok(), is_admitted);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn leak_from_many_addresses_goes_before_the_heaviest_client() {
+        let budget = ConnectionBudget::new(16 * MIB);
+        let healthy = open(&budget, 1);
+        let _watches = healthy.admit(Span::Lasting, MIB).expect("the budget is empty");
+        let _response = healthy.buffer(LIGHT_BYTES);
+        let leaked = idle(&budget, 2..52, 500).await;
+        let new = idle(&budget, 2..52, 200).await;
+        assert!(leaked.iter().any(Account::is_closed));
+        assert!(!healthy.is_closed() && !new.iter().any(Account::is_closed));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn flood_spares_idle_connections_and_large_responses_of_other_addresses() {
+        let budget = ConnectionBudget::new(16 * MIB);
+        let pool = idle(&budget, 1..2, 39).await;
+        let reader = open(&budget, 2);
+        let _response = reader.buffer(MIB);
+        let _flood: Vec<_> = (0..1000).map(|_| open(&budget, 3)).collect();
+        assert!(!reader.is_closed() && !pool.iter().any(Account::is_closed));
     }
 }
