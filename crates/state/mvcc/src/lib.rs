@@ -54,6 +54,7 @@ pub use memory::FlushedRecords;
 pub use reader::{RangeMeasurement, Reader};
 pub use record::{RawRecord, Record, Records, RecordsError, Revision, VisitPart};
 pub use record_sizes::RecordSize;
+pub use response_size::ResponseSize;
 pub use store::{Attachment, Changes, CompactState, IndexLoader, ResponseMode, Store, Sweep};
 pub use stream::{Chunk, FIRST_CHUNK_KEYS, RangeStream};
 

@@ -187,15 +187,15 @@ pub(crate) fn is_key_order(request: &RangeRequest) -> bool {
     request.sort_target == SortTarget::Key as i32 && descending_order(request) != Some(true)
 }
 
-/// Returns the size of the records that the response needs, excluding the keys for which `is_deleted` returns true.
+/// Returns the size of each record that the response needs, excluding the keys for which `is_deleted` returns true.
 /// `new_keys` is the number of keys that the transaction has put so far, which may use up part of the limit.
-pub(crate) fn needed_bytes(
+pub(crate) fn needed_lens(
     tree: &Tree,
     request: &RangeRequest,
     revision: i64,
     is_deleted: impl Fn(&[u8]) -> bool,
     new_keys: usize,
-) -> usize {
+) -> Vec<usize> {
     let limit = fetch_limit(request).unwrap_or(usize::MAX);
     let mut selection = Selection::default();
     let mut lens = Vec::new();
@@ -207,10 +207,10 @@ pub(crate) fn needed_bytes(
         if lens.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     if request.sort_target == SortTarget::Value as i32 {
-        return lens.iter().sum();
+        return lens;
     }
     let positions = selection.positions(request).into_iter();
-    positions.take(result_limit(request).saturating_sub(new_keys)).map(|at| lens[at]).sum()
+    positions.take(result_limit(request).saturating_sub(new_keys)).map(|at| lens[at]).collect()
 }
 
 /// Bytes of the response for one key, without the tag and length of its field. With `keys_only`, the lease is left out.

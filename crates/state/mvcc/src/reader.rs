@@ -21,6 +21,7 @@ use crate::pins::RevisionPin;
 use crate::range::{self, RangeSize};
 use crate::record::{Record, RecordsError, Revision};
 use crate::record_sizes::{self, RecordSize};
+use crate::response_size::{self, ResponseSize};
 use crate::shared::Core;
 use crate::stream::RangeStream;
 use crate::{txn, usage};
@@ -218,18 +219,18 @@ impl Reader {
         Ok(Some((txn::read_only(&self.core, &snapshot, request)?, snapshot.current)))
     }
 
-    /// Returns the total size of the records that the transaction's response would need if it ran now. Stops counting
-    /// once the size exceeds `bytes_max`. Records are read only to evaluate compares.
+    /// Measures the records that the transaction's response would need if it ran now. Stops counting once their
+    /// size exceeds `bytes_max`. Records are read only to evaluate compares.
     ///
     /// # Errors
     /// [`Error::Records`].
-    pub fn txn_response_bytes(
+    pub fn txn_response_size(
         &self,
         request: &TxnRequest,
         bytes_max: usize,
-    ) -> Result<usize, Error> {
+    ) -> Result<ResponseSize, Error> {
         let snapshot = self.core.snapshot()?;
-        crate::response_size::txn_response_bytes(&self.core, &snapshot, request, bytes_max)
+        response_size::txn_response_size(&self.core, &snapshot, request, bytes_max)
     }
 
     /// The hash that etcd returns for HashKV at `revision` (0: the current revision), and the current revision.

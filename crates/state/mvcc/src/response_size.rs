@@ -13,51 +13,69 @@ use crate::compare::Threads;
 use crate::error::Error;
 use crate::index::KeyRange;
 use crate::intervals::Intervals;
-use crate::range::needed_bytes;
+use crate::range::needed_lens;
 use crate::shared::{Core, Snapshot};
 use crate::txn::{Branch, Op};
 
-/// See [`Reader::txn_response_bytes`](crate::Reader::txn_response_bytes).
-pub(crate) fn txn_response_bytes(
+/// The records that a response needs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ResponseSize {
+    /// Their number.
+    pub records: usize,
+    /// Their total size.
+    pub bytes: usize,
+}
+
+impl ResponseSize {
+    fn add(&mut self, lens: &[usize]) {
+        self.records += lens.len();
+        self.bytes += lens.iter().sum::<usize>();
+    }
+}
+
+/// See [`Reader::txn_response_size`](crate::Reader::txn_response_size).
+pub(crate) fn txn_response_size(
     core: &Core,
     snapshot: &Snapshot,
     request: &TxnRequest,
     bytes_max: usize,
-) -> Result<usize, Error> {
-    let mut bytes = 0;
+) -> Result<ResponseSize, Error> {
+    let mut size = ResponseSize::default();
     let mut changed = Intervals::default();
     let mut puts = BTreeMap::new();
     let mut fails = false;
     Branch::choose(core, snapshot, request, Threads::One)?.try_for_each(&mut |op| {
         let now = |range: &RangeRequest| {
             let is_changed = |key: &[u8]| changed.contains(key);
-            needed_bytes(&snapshot.tree, range, snapshot.current, is_changed, puts.len())
+            needed_lens(&snapshot.tree, range, snapshot.current, is_changed, puts.len())
         };
         let previous = |wanted: bool, key: &Bytes, range_end: Bytes| match wanted {
             true => now(&RangeRequest { key: key.clone(), range_end, ..Default::default() }),
-            false => 0,
+            false => Vec::new(),
         };
         let readable = snapshot.compact_revision..=snapshot.current;
         match op {
             Op::Range(range) if range.revision > 0 && !readable.contains(&range.revision) => {
                 fails = true
             }
-            _ if bytes > bytes_max => {}
+            _ if size.bytes > bytes_max => {}
             Op::Range(range) if range.count_only => {}
             Op::Range(range) if range.revision <= 0 => {
-                bytes += now(range) + put_bytes(&puts, range)
+                size.add(&now(range));
+                size.add(&put_lens(&puts, range));
             }
             Op::Range(range) => {
-                bytes += needed_bytes(&snapshot.tree, range, range.revision, |_| false, 0)
+                size.add(&needed_lens(&snapshot.tree, range, range.revision, |_| false, 0));
             }
             Op::Put(put) => {
-                bytes += previous(put.prev_kv, &put.key, Bytes::new());
-                let value = put.value.len() + previous(put.ignore_value, &put.key, Bytes::new());
+                size.add(&previous(put.prev_kv, &put.key, Bytes::new()));
+                let kept = previous(put.ignore_value, &put.key, Bytes::new());
+                let value = put.value.len() + kept.iter().sum::<usize>();
                 changed.insert_key(&put.key);
                 puts.insert(put.key.clone(), value);
             }
             Op::Delete(delete) => {
-                bytes += previous(delete.prev_kv, &delete.key, delete.range_end.clone());
+                size.add(&previous(delete.prev_kv, &delete.key, delete.range_end.clone()));
                 match KeyRange::new(&delete.key, &delete.range_end) {
                     KeyRange::One(key) => changed.insert_key(key),
                     KeyRange::Range { from, until } => changed.insert(from, until),
@@ -67,11 +85,11 @@ pub(crate) fn txn_response_bytes(
         }
         Ok(())
     })?;
-    Ok(if fails { 0 } else { bytes })
+    Ok(if fails { ResponseSize::default() } else { size })
 }
 
-/// Returns the size of the keys and values in `range` that the transaction has put. `puts` has the size of each value.
-fn put_bytes(puts: &BTreeMap<Bytes, usize>, range: &RangeRequest) -> usize {
+/// Returns the size of each key and value in `range` that the transaction has put. `puts` has the size of each value.
+fn put_lens(puts: &BTreeMap<Bytes, usize>, range: &RangeRequest) -> Vec<usize> {
     let bounds = match KeyRange::new(&range.key, &range.range_end) {
         KeyRange::One(key) => (Bound::Included(key), Bound::Included(key)),
         KeyRange::Range { from, until: None } => (Bound::Included(from), Bound::Unbounded),
@@ -80,5 +98,5 @@ fn put_bytes(puts: &BTreeMap<Bytes, usize>, range: &RangeRequest) -> usize {
         }
     };
     let covered = puts.range::<[u8], _>(bounds);
-    covered.map(|(key, value)| key.len() + if range.keys_only { 0 } else { *value }).sum()
+    covered.map(|(key, value)| key.len() + if range.keys_only { 0 } else { *value }).collect()
 }

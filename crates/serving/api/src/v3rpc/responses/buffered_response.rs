@@ -13,13 +13,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
+use etched_mvcc::ResponseSize;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::raw::Wire;
 use etched_watch::{SpillStore as _, SpilledBytes};
 use tonic::Status;
 
 use super::chunked::{self, Sender};
-use super::estimate::Estimate;
+use super::estimate::{Estimate, KEY_BYTES};
 use super::reply::{RESPONSE_BYTES_MAX, read_error, respond};
 use crate::spill_file::SpillFile;
 use crate::state::memory::{MemoryPermit, MemoryPool, PERMIT_TTL, SMALL_BYTES};
@@ -107,10 +108,11 @@ pub(crate) async fn check_size(
     let task_api = Arc::clone(api);
     let request = request();
     let measure = move || {
-        task_api.member.reader.txn_response_bytes(&request, RESPONSE_BYTES_MAX).map_err(read_error)
+        task_api.member.reader.txn_response_size(&request, RESPONSE_BYTES_MAX).map_err(read_error)
     };
-    let bytes = on_read_pool(caller, measure).await?;
-    match exceeded_limit(api, bytes) {
+    let ResponseSize { records, bytes } = on_read_pool(caller, measure).await?;
+    // The limit allows for two copies of the bytes, but the overhead of a record exists only once.
+    match exceeded_limit(api, bytes + records * (KEY_BYTES / 2)) {
         None if bytes > RESPONSE_BYTES_MAX => Err(Status::resource_exhausted(format!(
             "etched: the answer does not fit into a gRPC message \
              of {RESPONSE_BYTES_MAX} bytes; ask for fewer keys, or use RangeStream"
