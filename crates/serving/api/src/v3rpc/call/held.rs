@@ -16,13 +16,17 @@ const PEER_URLS_BYTES_MAX: usize = 64 << 10;
 /// A Txn with more elements than this is checked against `--max-txn-ops` before it is decoded. A smaller one is checked
 /// afterwards, because one with several mistakes must fail with the same error as in etcd.
 const ELEMENTS_DECODED_MAX: usize = 4096;
+/// Maximum bytes of events that are queued for a lock or an election. Further events are read from the store later.
+pub(crate) const KEY_WATCH_OUTBOX_BYTES: usize = 4 << 10;
 
 /// Returns the memory of a call in addition to its HTTP request and its message. The sizes are measured.
 pub(crate) const fn by_call(method: Method) -> usize {
     match method {
         Method::Watch => 4 << 10,
         Method::LeaseKeepAlive => 6 << 10,
-        Method::Observe | Method::Lock | Method::Campaign | Method::RangeStream => 12 << 10,
+        Method::Lock | Method::Campaign | Method::RangeStream => 12 << 10,
+        // If the client does not read, the outbox fills up behind the response that was last taken from it.
+        Method::Observe => (12 << 10) + 2 * KEY_WATCH_OUTBOX_BYTES,
         Method::Snapshot => 20 << 10,
         _ => 1 << 10,
     }

@@ -16,12 +16,10 @@ use tonic::Status;
 
 use super::client::Client;
 use crate::state::{Api, Frontend};
+use crate::v3rpc::call::held::KEY_WATCH_OUTBOX_BYTES;
 use crate::v3rpc::responses::reply::mismatch;
 
 use pb::watch_create_request::FilterType;
-
-/// Maximum bytes of queued events. Further events are read from the store later.
-const OUTBOX_BYTES: usize = 64 << 10;
 
 /// The kind of events that a watch returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,7 +64,7 @@ impl KeyWatch {
         kind: EventKind,
     ) -> Result<Self, Status> {
         let stream = api.member.hub.open_stream(Limits {
-            outbox_bytes: OUTBOX_BYTES,
+            outbox_bytes: KEY_WATCH_OUTBOX_BYTES,
             fragment_bytes: api.config.message_limit(),
             group: network_thread::current(),
         });
@@ -114,8 +112,8 @@ impl KeyWatch {
             }
             let mut replies = Vec::new();
             let header = self.frontend.header(0);
-            let open =
-                poll_fn(|cx| self.stream.poll_responses(cx, &header, OUTBOX_BYTES, &mut replies));
+            // Take one response at a time, because responses are more compact in the outbox.
+            let open = poll_fn(|cx| self.stream.poll_responses(cx, &header, 1, &mut replies));
             if !open.await {
                 return Err(Error::Stopped.into());
             }
