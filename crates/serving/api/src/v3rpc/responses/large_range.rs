@@ -80,7 +80,9 @@ pub(crate) async fn stream_in_chunks(
     };
     let start = start.freeze();
     let end = end.freeze();
-    if context.compresses {
+    // gRPC allows any message to be uncompressed. That is the last resort, because some clients apply their receive
+    // limit to the compressed size.
+    if context.compresses && !buffered_response::is_too_large(&api, length) {
         let (message, permit) = response.compress(start, end).await?;
         return buffered_response::send_message(api, permit, message).await;
     }
