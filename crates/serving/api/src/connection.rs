@@ -286,7 +286,7 @@ where
     connection.account().add_fixed(HTTP1_BYTES);
     let upgraded = connection.upgraded.clone();
     let service_socket = socket.handle();
-    socket.expect_message(true);
+    socket.expect_head();
     let service = service_fn(move |mut request: Request<Incoming>| {
         service_socket.expect_message(false);
         before_body(&mut request);

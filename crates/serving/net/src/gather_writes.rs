@@ -25,6 +25,9 @@ use crate::budget::{Account, Charge};
 
 /// Maximum number of bytes buffered during one poll. A full buffer is written before the poll ends.
 const BUFFERED_BYTES_MAX: usize = 64 << 10;
+/// The charge for a socket that would block. The account doubles it, which gives the measured memory of a blocked JSON
+/// watcher: the send buffer, and the pieces of a response that wait behind it.
+const BLOCKED_BYTES: usize = 96 << 10;
 /// Maximum number of bytes read in one poll, before the connection's streams have a chance to consume them. This keeps
 /// the HTTP library's queues short, which matters because a small queued frame costs far more memory than its length.
 /// It also means that other connections wait for only about a hundred requests from this connection.
@@ -63,15 +66,25 @@ impl<S> BufferedSocket<S> {
             unflushed: false,
             on_flush: None,
             message_bytes: None,
+            uncopied_bytes: 0,
             read_charge: account.buffer(0),
             write_charge: account.buffer(0),
         })))
     }
 
-    /// Tells whether the reader now collects the following bytes in its own buffer, as for the head of an HTTP/1 request
-    /// or a WebSocket message. Such a buffer never shrinks, so the longest message stays charged to the account.
+    /// Tells whether the reader now collects the following bytes in its own buffer, as for a WebSocket message. Such a
+    /// buffer never shrinks, so the longest message stays charged to the account.
     pub fn expect_message(&self, is_expected: bool) {
-        self.0.borrow_mut().message_bytes = is_expected.then_some(0);
+        let state = &mut *self.0.borrow_mut();
+        state.message_bytes = is_expected.then_some(0);
+        state.uncopied_bytes = 0;
+    }
+
+    /// As [`Self::expect_message`], for the head of an HTTP/1 request. One read counts without copies, because it is
+    /// usually filled by the body, whose copies are charged to the call.
+    pub fn expect_head(&self) {
+        self.expect_message(true);
+        self.0.borrow_mut().uncopied_bytes = SHORT_READ_BYTES;
     }
 
     /// Tells that `count` of the bytes read do not belong to the expected message, and are no longer in memory.
@@ -206,6 +219,8 @@ struct SocketState<S> {
     on_flush: Option<oneshot::Sender<()>>,
     /// The bytes read since [`BufferedSocket::expect_message`].
     message_bytes: Option<usize>,
+    /// How many of `message_bytes` count without [`MESSAGE_COPIES`].
+    uncopied_bytes: usize,
     read_charge: Charge,
     /// Counts the send buffer while the socket would block.
     write_charge: Charge,
@@ -249,8 +264,7 @@ impl<S: AsyncWrite + Unpin> SocketState<S> {
     /// Returns `Ready` once both the send buffer and the underlying stream have been flushed.
     fn poll_flush_all(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = self.poll_flush_buffers(cx);
-        // The HTTP library and TLS have full buffers too.
-        let bytes = if flushed.is_pending() { 2 * BUFFERED_BYTES_MAX } else { 0 };
+        let bytes = if flushed.is_pending() { BLOCKED_BYTES } else { 0 };
         self.write_charge.resize(bytes);
         flushed
     }
@@ -333,7 +347,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for BufferedSocket<S> {
         state.read += count;
         if let Some(bytes) = &mut state.message_bytes {
             *bytes += count;
-            state.read_charge.grow_to(*bytes * MESSAGE_COPIES);
+            let copied = bytes.saturating_sub(state.uncopied_bytes);
+            state.read_charge.grow_to(*bytes + copied * (MESSAGE_COPIES - 1));
         }
         Poll::Ready(Ok(()))
     }
@@ -381,6 +396,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
+    use crate::budget::ConnectionBudget;
 
     /// A stream that counts its writes, and accepts at most `max_write` bytes in each.
     struct Counting<S> {
@@ -483,5 +499,44 @@ mod tests {
             read = remote.read_exact(&mut response) => assert_eq!(read.expect("the read succeeds"), 6),
         }
         assert_eq!(&response, b"answer");
+    }
+
+    /// Returns what stays charged once a socket has read `count` bytes after the call of `expect`.
+    async fn read_charge(expect: fn(&BufferedSocket<io::Cursor<Vec<u8>>>), count: usize) -> usize {
+        let budget = ConnectionBudget::new(64 << 20);
+        let account = budget.open(None);
+        let before = budget.used();
+        let mut socket = BufferedSocket::with_account(io::Cursor::new(vec![0; count]), &account);
+        expect(&socket);
+        socket.read_exact(&mut vec![0; count]).await.expect("the read succeeds");
+        socket.expect_message(false);
+        budget.used() - before
+    }
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn body_that_arrives_with_its_head_is_charged_without_copies() {
+        assert_eq!(read_charge(BufferedSocket::expect_head, 30 << 10).await, 60 << 10);
+    }
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn long_heads_and_other_messages_are_charged_with_their_copies() {
+        assert_eq!(read_charge(BufferedSocket::expect_head, 130 << 10).await, 860 << 10);
+        assert_eq!(read_charge(|socket| socket.expect_message(true), 30 << 10).await, 240 << 10);
+    }
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn socket_is_charged_for_its_buffers_only_while_it_is_blocked() {
+        let budget = ConnectionBudget::new(64 << 20);
+        let account = budget.open(None);
+        let before = budget.used();
+        let (local, mut remote) = tokio::io::duplex(1);
+        let mut socket = BufferedSocket::with_account(local, &account);
+        socket.write_all(b"ab").await.expect("the bytes are buffered");
+        let mut cx = Context::from_waker(std::task::Waker::noop());
+        assert!(socket.0.borrow_mut().poll_flush_all(&mut cx).is_pending());
+        assert_eq!(budget.used() - before, 192 << 10);
+        remote.read_u8().await.expect("the read succeeds");
+        assert!(socket.0.borrow_mut().poll_flush_all(&mut cx).is_ready());
+        assert_eq!(budget.used(), before);
     }
 }

@@ -79,7 +79,7 @@ pub struct LineBody<S> {
 impl<S> Drop for LineBody<S> {
     fn drop(&mut self) {
         // The head of the next request follows.
-        self.socket.expect_message(true);
+        self.socket.expect_head();
     }
 }
 
