@@ -83,6 +83,9 @@ func TestBothServersHaveTheMetricsOfOurDashboardAndAlerts(t *testing.T) {
 	// A single server has no peer. The faults with packet loss depend on these.
 	delete(names, "etched_peer_sent_segments_total")
 	delete(names, "etched_peer_lost_segments_total")
+	// These exist only while a prefix has a quota.
+	delete(names, "etched_prefix_quota_bytes")
+	delete(names, "etched_prefix_quota_used_bytes")
 	require.Greater(t, len(names), 10)
 	OnBoth(t, func(c *Case) {
 		c.Put("a", "1")

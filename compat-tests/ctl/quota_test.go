@@ -263,9 +263,20 @@ func TestOnlyAnAdministratorChangesQuotas(t *testing.T) {
 		requireOverQuota(t, putBytes(t, all, "/a/", 0), "/a/")
 	}
 
+	// Neither an export nor an import includes the quotas.
+	require.NoError(t, putBytes(t, all, "/b", 1))
+	file := filepath.Join(t.TempDir(), "all.yaml")
+	askMember(t, server, "keys", "export", "--all", "--output", file, "--user=root:root")
+	askMember(t, server, "quota", "set", "/s", "5000", "--user=root:root")
+	require.Contains(t, askMember(t, server, "keys", "import", file, "--overwrite", "--delete", "--user=root:root"), "matches the file")
+
 	// A team learns nothing about other prefixes.
+	askMember(t, server, "quota", "set", "/shop/", "1MB", "--user=root:root")
+	err = putBytes(t, harness.ClientAs(t, "shop", "shop", server.Client), "/shop/a", 6000)
+	requireOverQuota(t, err, "/s")
+	require.NotContains(t, err.Error(), "are used")
 	require.ErrorIs(t, putBytes(t, harness.ClientAs(t, "shop", "shop", server.Client), "/a/", 0), rpctypes.ErrPermissionDenied)
-	require.Equal(t, []prefixSize{{Name: "/shop/", IsPrefix: true, LimitBytes: 1000}}, listQuotas(t, server, "--user=shop:shop").Quotas)
+	require.Equal(t, []prefixSize{{Name: "/shop/", IsPrefix: true, LimitBytes: 1_000_000}}, listQuotas(t, server, "--user=shop:shop").Quotas)
 	require.Empty(t, diskUsage(t, server, "/shop/", "--user=shop:shop").Entries)
 	fails("name a prefix", "du", "--user=shop:shop")
 	fails("permission denied", "du", "/shop", "--user=shop:shop")

@@ -15,6 +15,8 @@ const NO_USER: &str = "user name is empty";
 const DENIED: &str = "permission denied";
 /// Suffix of the error that a learner returns for a request that only voters serve.
 const LEARNER: &str = "rpc not supported for learner";
+/// Part of etched's error for a write that the quota of a prefix refuses.
+const OVER_QUOTA: &str = "exceeds the quota of the prefix";
 /// etcd's errors for a request that exceeds `--max-request-bytes` or `--max-txn-ops`.
 const TOO_LARGE: [&str; 2] =
     ["etcdserver: request is too large", "etcdserver: too many operations in txn request"];
@@ -94,6 +96,7 @@ impl From<Status> for Error {
                 Self::Unauthenticated(message)
             }
             _ if message.ends_with(LEARNER) => Self::Unavailable(Outage::Response(message)),
+            Code::ResourceExhausted if message.contains(OVER_QUOTA) => Self::Refused(message),
             Code::InvalidArgument
             | Code::NotFound
             | Code::FailedPrecondition

@@ -132,6 +132,12 @@ fn explain(error: Error) -> Failure {
         Error::PermissionDenied(_) => {
             Failure::Failed(format!("{error}: only a user with the root role can change quotas"))
         }
+        error if error.to_string().ends_with("database space exceeded") => {
+            Failure::Failed(format!(
+                "{error}: a quota is stored like a key, so first stop the writer that etchedutl top names, compact, and wait \
+             until the alarm has cleared"
+            ))
+        }
         error => error.into(),
     }
 }
@@ -208,7 +214,9 @@ impl Report {
         }
         let mut text = match self.quotas.as_deref() {
             None => String::new(),
-            Some([]) => "No prefix that you may read has a quota.\n".to_owned(),
+            Some([]) => {
+                "There are no quotas, or only on prefixes that you may not read.\n".to_owned()
+            }
             Some(quotas) => table(quotas),
         };
         if !self.not_enforcing.is_empty() {
@@ -245,7 +253,7 @@ fn table(quotas: &[QuotaUsage]) -> String {
         let used_bytes = used.current_bytes + used.history_bytes;
         let share = match used_bytes < quota.limit_bytes {
             true => format!("{} %", u128::from(used_bytes) * 100 / u128::from(quota.limit_bytes)),
-            false => "full".to_owned(),
+            false => "full: refuses writes".to_owned(),
         };
         rows.push(vec![
             binary_size_text(quota.limit_bytes),

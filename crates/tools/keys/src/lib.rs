@@ -35,5 +35,5 @@ pub use compare::{Action, Counts, Difference, Rows, differences, rows_of};
 pub use connection::Connection;
 pub use error::Error;
 pub use etched_proto::mvccpb::KeyValue;
-pub use range::KeyRange;
+pub use range::{KeyRange, holds_quotas};
 pub use scan::{EMPTY_REVISION, count, current_revision, oldest_revision, scan};

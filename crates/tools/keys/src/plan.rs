@@ -23,7 +23,7 @@ use crate::cluster::Cluster as _;
 use crate::compare::{Counts, Cursor, Difference, Rows, differences, is_same};
 use crate::connection::Connection;
 use crate::error::Error;
-use crate::range::KeyRange;
+use crate::range::{KeyRange, holds_quotas};
 use crate::rules::{Rules, Skip};
 use crate::scan::{current_revision, scan};
 use crate::spool::{Position, Spool};
@@ -111,6 +111,9 @@ impl Plan {
         let mut ended = BTreeMap::from([(0, false)]);
         let mut found = differences(scan_at(revision), source);
         while let Some(difference) = found.try_next().await? {
+            if difference.old.iter().chain(&difference.new).any(holds_quotas) {
+                continue;
+            }
             let lease = difference.new.as_ref().map_or(0, |kv| kv.lease);
             if let btree_map::Entry::Vacant(unknown) = ended.entry(lease) {
                 unknown.insert(!cluster.has_lease(lease).await?);

@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 use etched_proto::keys::{UNBOUNDED, prefix_end, prefix_start};
+use etched_proto::mvccpb::KeyValue;
+use etched_proto::quotas;
 
 /// A range of keys, as in a request to etcd.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -9,6 +11,11 @@ pub struct KeyRange {
     start: Bytes,
     /// The exclusive end of the range, or `None` if it is unbounded.
     end: Option<Bytes>,
+}
+
+/// Whether this is the key that holds the quotas of prefixes. It is a setting of one cluster, and not a user's data.
+pub fn holds_quotas(kv: &KeyValue) -> bool {
+    kv.key == quotas::KEY && quotas::is_marked(&kv.value)
 }
 
 impl KeyRange {

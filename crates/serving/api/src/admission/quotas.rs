@@ -53,17 +53,30 @@ pub(crate) async fn check(
     let Err(Exceeded { used, limit_bytes, added_bytes }) = member.quotas.check(&request) else {
         return Ok(());
     };
-    // Only a caller who may write the keys learns their size.
     member.authorizer.authorize(credentials, Action::Txn(&request))?;
+    // The prefix may also hold the keys of others.
+    let usage = match member.authorizer.authorize(credentials, Action::Range(&range_of(&used.name)))
+    {
+        Ok(_) => format!(
+            ": {} of {} are used, including {} of history",
+            binary_size_text(used.current_bytes + used.history_bytes),
+            binary_size_text(limit_bytes),
+            binary_size_text(used.history_bytes),
+        ),
+        Err(_) => String::new(),
+    };
     Err(Status::resource_exhausted(format!(
-        "etched: a write of {} exceeds the quota of the prefix \"{}\": {} of {} are used, including {} of history; \
-         delete keys and compact the history, or raise the quota with etchedutl quota set",
+        "etched: a write of {} exceeds the quota of the prefix \"{}\"{usage}; raise the quota with etchedutl quota set, or delete keys and compact, \
+         which discards the history of all prefixes",
         binary_size_text(added_bytes),
         keys::display(&used.name),
-        binary_size_text(used.current_bytes + used.history_bytes),
-        binary_size_text(limit_bytes),
-        binary_size_text(used.history_bytes),
     )))
+}
+
+/// The request that reads all keys with a prefix, for checking permissions.
+pub(crate) fn range_of(prefix: &Bytes) -> pb::RangeRequest {
+    let key = keys::prefix_start(prefix);
+    pb::RangeRequest { key, range_end: keys::prefix_end(prefix), ..Default::default() }
 }
 
 /// Whether a transaction may change the key that holds the quotas. No range can contain it without starting there.

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use etched_command_line::cobra::{FlagSpec, ParsedArguments};
 use etched_command_line::flags;
 use etched_command_line::go_values::io_reason;
-use etched_keys::Rows;
 use etched_keys::file::FileWriter;
+use etched_keys::{Rows, holds_quotas};
 use etched_system::ScratchDir;
 use futures_util::TryStreamExt as _;
 
@@ -74,6 +74,9 @@ impl Export<'_> {
         let failed = |error| cannot_write(name, &error);
         let mut writer = FileWriter::new(out, self.prefix.as_bytes()).map_err(failed)?;
         while let Some(kv) = self.rows.try_next().await? {
+            if holds_quotas(&kv) {
+                continue;
+            }
             if kv.lease != 0 && !self.includes_leased {
                 self.skipped += 1;
                 continue;

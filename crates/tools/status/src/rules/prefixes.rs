@@ -61,7 +61,7 @@ fn near(facts: &Facts<'_>, member: &Member, quotas: &[pb::QuotaUsage]) -> Option
     full.sort_by(|a, b| b.0.total_cmp(&a.0));
     let (share, fullest, _) = full.first()?;
     let summary = format!(
-        "The prefix {} has reached {:.0} % of its quota; at 100 % its writes are refused.",
+        "The prefix {} has reached {:.0} % of its quota; from 100 % on, its writes are refused.",
         display(&fullest.name),
         (100.0 * share).floor()
     );

@@ -8,11 +8,10 @@ use etched_authentication::Credentials;
 use etched_member::state::member::MemberState;
 use etched_net::origin::CallContext;
 use etched_permissions::Action;
-use etched_proto::etcdserverpb::RangeRequest;
 use etched_proto::etchedpb::{QuotasRequest, QuotasResponse, UsageRequest, UsageResponse};
-use etched_proto::keys::{prefix_end, prefix_start};
 use tonic::Request;
 
+use crate::admission::quotas::range_of;
 use crate::tonic_services::space_server::Space;
 use crate::v3rpc::read_pool::on_read_pool;
 use crate::v3rpc::responses::reply::{Reply, read_error};
@@ -25,10 +24,6 @@ pub(crate) struct SpaceService {
     pub(crate) member: Arc<MemberState>,
     pub(crate) context: CallContext,
     pub(crate) credentials: Credentials,
-}
-
-fn range_of(prefix: &Bytes) -> RangeRequest {
-    RangeRequest { key: prefix_start(prefix), range_end: prefix_end(prefix), ..Default::default() }
 }
 
 impl SpaceService {
