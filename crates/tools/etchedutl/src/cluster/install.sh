@@ -76,7 +76,10 @@ install_settings() {
     cp -p $file $file.unfinished
     text=$("$1" $file)
     printf '%s\n' "$text" | with_shared >$file.unfinished
-    mv $file.unfinished $file
+    for name in $(sed -n '/^# BEGIN settings.env/,/^# END settings.env/p' $file | grep -vxFf $file.unfinished | cut -d = -f 1 | grep -x '[A-Z0-9_]*'); do
+        echo "Note: settings.env changes or removes the $name that $file had." >&2
+    done
+    if cmp -s $file.unfinished $file; then rm $file.unfinished; else mv $file.unfinished $file; fi
     for name in $(printf '%s\n' "$shared" | cut -d = -f 1); do
         [ "$(grep -c "^[[:space:]]*$name *=" $file)" = 1 ] ||
             echo "Note: $file has its own $name, which overrides the one in settings.env." >&2
