@@ -6,6 +6,7 @@ import (
 	"maps"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -152,12 +153,14 @@ func (s surface) status(situation, url, text string) (report any) {
 }
 
 func (s surface) runningMember() {
-	src := sourceOf(s.t, harness.Etched, "--metrics=extensive")
+	src := sourceOf(s.t, harness.Etched, "--metrics=extensive", "--audit-log-outputs="+filepath.Join(s.t.TempDir(), "audit.log"))
 	Seed(src)
 	url := src.Server.URL()
 	s.backupMetrics(src)
 	s.proxyMetrics(src)
 	s.status("healthy", url, `"healthy"`)
+	etchedutlOutput(s.t, "quota", "set", "apple", "1", "--endpoints", url)
+	s.status("a warning", url, "prefix-quota-near")
 	harness.Call(src.Case, src.Maintenance.Alarm, &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 1, Alarm: pb.AlarmType_CORRUPT})
 	s.statusFields("", s.status("an alarm", url, "alarm-corrupt"))
 	// The metrics of health checks appear with the first check.
@@ -201,5 +204,5 @@ func (s surface) proxyMetrics(src *Case) {
 		_, _, code := execute(s.t, "etcdctl", "--endpoints", address, "put", "a", "1")
 		return code == 0
 	})
-	s.metrics("proxy", "http://"+address)
+	s.metrics("proxy", "http://"+address+"/proxy")
 }
