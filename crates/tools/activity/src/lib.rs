@@ -5,11 +5,14 @@
 //! ```
 //! Each member knows only its own clients, and decides what the caller may see. A [`Report`] names every member whose
 //! part is missing. This crate prints nothing, and its names are not escaped for any medium.
+//!
+//! [`space`] asks what uses the space.
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 
 mod merge;
 mod report;
+pub mod space;
 
 use std::time::Duration;
 

@@ -7,7 +7,6 @@ use etched_proto::etchedpb::{Size, UsageRequest, UsageResponse};
 use etched_proto::keys;
 use etched_system::binary_size_text;
 use serde_json::{Value, json};
-use tonic::Code;
 
 use crate::output::Format;
 use crate::usage::concat_flags;
@@ -44,33 +43,20 @@ pub(crate) fn run(args: &ParsedArguments) -> Result<String, Failure> {
     Ok(if format == Format::Json { as_json(&report).to_string() + "\n" } else { render(&report) })
 }
 
-/// Asks the connected member, or another one if that runs etcd.
 async fn measure(
     client: &Client,
     login: &Channel,
     request: &UsageRequest,
 ) -> Result<Report, Error> {
-    if let Some(report) = measure_at(login, request).await? {
-        return Ok(report);
-    }
-    for channel in client.members(login).await?.into_iter().flat_map(|member| member.channel) {
-        if let Some(report) = measure_at(&channel, request).await? {
-            return Ok(report);
-        }
-    }
-    let text = "no reachable member reports sizes, which etcd and etched before 0.2.0 cannot do; \
-                etchedutl console estimates them";
-    Err(Error::Refused(text.to_owned()))
-}
-
-async fn measure_at(channel: &Channel, request: &UsageRequest) -> Result<Option<Report>, Error> {
-    let usage = match channel.with_deadline(channel.space().usage(request.clone())).await {
-        Err(status) if status.code() == Code::Unimplemented => return Ok(None),
-        usage => usage?,
+    let Some((usage, channel)) = etched_activity::space::usage(client, login, request).await?
+    else {
+        let text = "no reachable member reports sizes, which etcd and etched before 0.2.0 cannot do; \
+                    etchedutl console estimates them";
+        return Err(Error::Refused(text.to_owned()));
     };
     let status = channel.member_status().await?;
     let file_bytes = status.db_size.unsigned_abs();
-    Ok(Some(Report { usage, file_bytes, in_use_bytes: status.db_size_in_use.unsigned_abs() }))
+    Ok(Report { usage, file_bytes, in_use_bytes: status.db_size_in_use.unsigned_abs() })
 }
 
 /// A size as JSON. `quota list` uses the same fields.
