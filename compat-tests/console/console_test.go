@@ -1,5 +1,5 @@
 // Package console tests the page of `etchedutl console` in Chromium, on etcd and on etched: browser.mjs, access.mjs,
-// tasks.mjs, incidents.mjs, backup.mjs and rights.mjs have the tests.
+// tasks.mjs, incidents.mjs, backup.mjs, rights.mjs and teams.mjs have the tests.
 //
 // Without Chromium, Node.js and npm, the tests are skipped. What they need from npm is installed once, and kept beside the
 // other tools of these tests.
@@ -165,6 +165,17 @@ func TestEverydayTasksWorkInABrowser(t *testing.T) {
 		defer control.Close()
 		browse(t, "tasks.mjs", members, "CONTROL="+control.URL)
 	})
+}
+
+func TestTeamsSeeWhoUsesTheClusterInABrowser(t *testing.T) {
+	NeedsEtched(t)
+	needsBrowser(t)
+	for _, kind := range []Kind{Etched, Etcd} {
+		t.Run(string(kind), func(t *testing.T) {
+			t.Parallel()
+			browse(t, "teams.mjs", []*Server{Start(t, kind, "--bcrypt-cost=4")})
+		})
+	}
 }
 
 //test:long

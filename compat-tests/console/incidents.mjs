@@ -196,6 +196,7 @@ const tests = {
       (localAddress) => new Agent({ localAddress, keepAlive: true }),
     );
     await tab(page, "Load");
+    if (IS_ETCHED) await click(page, "Watch all keys");
     let isLooping = true;
     const loop = async () => {
       while (isLooping)
@@ -205,9 +206,9 @@ const tests = {
     try {
       await rows(page, "Most written keys").first().getByRole("link", { name: "/jobs/retry" }).waitFor();
       await rows(page, "Calls").getByText("Put").waitFor();
-      if (!IS_ETCHED) return await page.getByText("etcd does not report which client sends the requests").waitFor();
-      await rows(page, "Clients").first().getByText("127.0.0.9").waitFor();
-      await picture(page, "load", () => page.waitForTimeout(10_000));
+      if (!IS_ETCHED) return await page.getByText("runs etcd or an older etched, so the requests").first().waitFor();
+      await rows(page, "Callers").first().getByText("127.0.0.9").waitFor();
+      await rows(page, "Busiest prefixes").first().getByText("/jobs/retry").waitFor();
     } finally {
       isLooping = false;
       await ended;
@@ -218,7 +219,7 @@ const tests = {
       /client_slow_watchers\S*127.0.0.8\S* 1/.test(await (await fetch(`${store.url}/metrics`)).text());
     for (let puts = 0; puts < 100 && !(await isBehind()); puts += 1)
       await store.put("/jobs/large", "x".repeat(500_000));
-    await behind.waitFor();
+    await behind.getByText("/jobs/large").waitFor();
     sleeping.destroy();
   },
 

@@ -1,12 +1,17 @@
 // Writes test data through the JSON gateway of etcd or etched, and encodes objects as Kubernetes does.
 
 export class Store {
-  constructor(url) {
+  constructor(url, token) {
     this.url = url;
+    this.headers = token ? { authorization: token } : {};
   }
 
   async call(path, body) {
-    const response = await fetch(this.url + path, { method: "POST", body: JSON.stringify(body) });
+    const response = await fetch(this.url + path, {
+      method: "POST",
+      headers: this.headers,
+      body: JSON.stringify(body),
+    });
     if (!response.ok) throw new Error(`${path}: ${await response.text()}`);
     return response.json();
   }

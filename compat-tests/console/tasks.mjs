@@ -50,6 +50,7 @@ const tests = {
     const page = await open(console, "#/load", { isFrozen: true });
     const keys = page.locator(".rates");
     await page.getByText("healthy", { exact: true }).waitFor();
+    if (process.env.SERVER === "etched") await click(page, "Watch all keys");
     await keys.getByText("Measuring…").waitFor();
     await page.clock.fastForward(2000);
     await keys.getByText("Nothing has changed in the last 2 s.").waitFor();
@@ -60,7 +61,7 @@ const tests = {
     // A page takes no samples while it is hidden, and that time must not count.
     await page.clock.fastForward(60_000);
     await keys.getByText("Measuring…").waitFor();
-    assert.equal(await page.getByRole("table", { name: /Calls|Clients/ }).count(), 0);
+    assert.equal(await page.getByRole("table", { name: "Calls" }).count(), 0);
     await page.close();
   },
 

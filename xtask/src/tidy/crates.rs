@@ -17,7 +17,7 @@ const NET_AND_RAFT: [&str; 6] = ["tokio", "hyper", "h2", "tonic", "http", "raft"
 const PURE: [&str; 10] =
     ["tokio", "hyper", "h2", "tonic", "http", "raft", "redb", "rand", "getrandom", "rustix"];
 
-const RULES: [CrateRule; 44] = [
+const RULES: [CrateRule; 45] = [
     CrateRule { name: "etched-test-features", may_use: &["etched-proto"], must_not_reach: &[] },
     CrateRule { name: "etched-system", may_use: &[], must_not_reach: &NET_AND_RAFT },
     CrateRule { name: "etched-proto", may_use: &[], must_not_reach: &NET_AND_RAFT },
@@ -170,6 +170,7 @@ const RULES: [CrateRule; 44] = [
     CrateRule {
         name: "etched-console",
         may_use: &[
+            "etched-activity",
             "etched-status",
             "etched-proto",
             "etched-tls",

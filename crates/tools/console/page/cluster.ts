@@ -1,18 +1,14 @@
-// The Cluster tab: members, latency, prefixes, leases and users.
+// The Cluster tab: members, latency, prefixes, quotas, leases and users.
 
 import { post } from "./api.js";
 import { loading, section, update } from "./clock.js";
-import { element, quiet, share, table } from "./element.js";
+import { element, quiet, table } from "./element.js";
 import { health, type Member, type Row, type Sample } from "./health.js";
 import { latency } from "./latency.js";
 import { leases } from "./leases.js";
 import { type Permission, range, type Users } from "./rights.js";
-import { duration, fromBase64, type Key, number, query, show, size, toBase64 } from "./text.js";
-
-interface Usage {
-  prefixes: { key: string; keys: number; bytes: number; is_estimate: boolean }[];
-  is_cut: boolean;
-}
+import { quotas, usage } from "./space.js";
+import { duration, type Key, number, size } from "./text.js";
 
 /**
  * The refresh interval for expensive sections. Estimating sizes takes many reads, and etcd logs every request about
@@ -28,8 +24,9 @@ export function clusterView(separator: Key, signal: AbortSignal): HTMLElement {
     { class: "sections" },
     element("h1", { class: "unseen" }, "Cluster"),
     element("section", {}, element("h2", {}, "Members"), age, list),
-    latency(signal),
     section("Prefixes", () => usage(separator, signal), signal, SLOW_REFRESH_MILLIS),
+    section("Quotas", () => quotas(signal), signal, SLOW_REFRESH_MILLIS),
+    latency(signal),
     section("Leases", () => leases(signal), signal),
     section("Users and roles", () => users(signal), signal, SLOW_REFRESH_MILLIS),
   );
@@ -41,7 +38,7 @@ function cells(row: Row, member?: Member): (HTMLElement | string)[] {
   const name = element("strong", {}, member?.name || "(no name)");
   const title = element("div", {}, name, quiet(member?.urls.join(", ") ?? ""));
   if (member?.error) title.append(element("div", { class: isBad ? "problem" : "quiet" }, member.error));
-  const release = quiet(`${server === "etched" ? "as etcd " : ""}${version}`);
+  const release = quiet(server === "etched" ? `${row.release ?? ""} as etcd ${version}` : `${version}`);
   const quota = quotaBytes === null ? "" : ` of ${size(quotaBytes)}`;
   const free = quiet(freeBytes === null ? "" : `${size(freeBytes)} free on disk`);
   return [
@@ -95,17 +92,4 @@ async function users(signal: AbortSignal): Promise<HTMLElement[]> {
       "Roles",
     ),
   ];
-}
-
-async function usage(separator: Key, signal: AbortSignal): Promise<HTMLElement[]> {
-  const { prefixes, is_cut } = await post<Usage>("/api/usage", { separator: toBase64(separator) }, signal);
-  if (prefixes.length === 0) return [quiet("There are no keys.")];
-  const max = Math.max(1, prefixes[0]?.bytes ?? 1);
-  const rows = prefixes.map(({ key, keys, bytes, is_estimate }) => [
-    element("a", { href: `#/keys?${query(fromBase64(key), separator)}` }, element("bdi", {}, show(fromBase64(key)))),
-    number(keys),
-    share(bytes, max, `${is_estimate ? "about " : ""}${size(bytes)}`),
-  ]);
-  const text = `Newest revisions only; sizes are estimated from a few values.${is_cut ? " Some prefixes are not shown." : ""}`;
-  return [table(["Prefix", "Keys", "Size"], rows, "Usage"), quiet(text)];
 }

@@ -7,21 +7,10 @@ import { post } from "./api.js";
 import { Age, pause, update } from "./clock.js";
 import { element, messageOf } from "./element.js";
 
-export interface Client {
-  requests: number;
-  received_bytes: number;
-  sent_bytes: number;
-  slow_watchers: number;
-  lag_revisions: number;
-  pending_events: number;
-}
-
 export interface Metrics {
-  is_etched: boolean;
   syncs: [string, number][];
   calls: Record<string, number>;
   slow_watchers: number;
-  clients: Record<string, Client>;
 }
 
 export interface Member {
@@ -42,6 +31,7 @@ export interface Row {
   lag: number | null;
   server: string | null;
   version: string | null;
+  release: string | null;
   usedBytes: number | null;
   quotaBytes: number | null;
   freeBytes: number | null;

@@ -1,6 +1,8 @@
-// The Leases tab: leases with their keys, and locks and elections with their queues.
+// The Leases tab: leases with their keys, and locks and elections with their queues. Who renews a lease is
+// known from the samples of `etchedutl top`.
 
-import { type About, post } from "./api.js";
+import { type Activity, activity, type Contender, gaps, who } from "./activity.js";
+import { type About, DENIED, hasStatus, post } from "./api.js";
 import { confirmation } from "./change.js";
 import { section, ticking } from "./clock.js";
 import { button, element, keyLink, notify, quiet, table } from "./element.js";
@@ -20,6 +22,8 @@ interface Lock {
   queue: { key: string; create_revision: number; value: string; lease: Lease | null }[];
 }
 
+/** The number of waiters that are named for a lock without its queue. */
+const WAITERS_SHOWN = 3;
 /** The maximum number of entries in `latest`. The map is cleared when it grows larger. */
 const TRACKED_LEASES_MAX = 5000;
 /** For each lease: when it was last read, its TTL at that time, and whether a renewal has been observed. */
@@ -45,18 +49,37 @@ function timeLeft({ id, seconds }: Lease): HTMLElement {
   });
 }
 
+/** Names who last renewed a lease, or who granted it if nobody has. */
+function renewer(sample: Activity, id: string): HTMLElement | string {
+  const found = sample.leases.find((lease) => lease.id === id);
+  if (!found) return "unknown";
+  return element("span", {}, who(found.renewer), !found.is_renewed && ", granted only");
+}
+
+/** Resolves to nothing if the user lacks the permission. */
+const unlessDenied = <T>(request: Promise<T>): Promise<T | undefined> =>
+  request.catch((error) => (hasStatus(error, DENIED) ? undefined : Promise.reject(error)));
+
 export async function leases(signal: AbortSignal): Promise<HTMLElement[]> {
-  const { count, asked, soonest } = await post<{ count: number; asked: number; soonest: Lease[] }>(
-    "/api/leases",
-    {},
-    signal,
-  );
-  if (count === 0) return [quiet("There are no leases.")];
-  const rows = soonest.map((lease) => [leaseLink(lease.id), timeLeft(lease), duration(lease.granted_seconds)]);
-  const caption = asked < count ? `Next to expire, of ${number(asked)} checked:` : "Next to expire:";
+  const all = await unlessDenied(post<{ count: number; asked: number; soonest: Lease[] }>("/api/leases", {}, signal));
+  if (all?.count === 0) return [quiet("There are no leases.")];
+  const sample = await activity({ about: "leases" }, signal);
+  const own = sample.leases.map(({ id, ttl, idle_seconds }) => ({
+    id,
+    seconds: Math.floor(ttl - idle_seconds),
+    granted_seconds: ttl,
+  }));
+  const rows = (all?.soonest ?? own).map((lease) => [
+    leaseLink(lease.id),
+    timeLeft(lease),
+    duration(lease.granted_seconds),
+    renewer(sample, lease.id),
+  ]);
+  const checked = all && all.asked < all.count ? `, of ${number(all.asked)} checked` : "";
   return [
-    quiet(`${counted(count, "lease")}. ${caption}`),
-    table(["Lease", "Expires in", "Granted for"], rows, "Leases"),
+    quiet(all ? `${counted(all.count, "lease")}. Next to expire${checked}:` : "You may not list all leases."),
+    ...(rows.length > 0 ? [table(["Lease", "Expires in", "Granted for", "Renewed by"], rows, "Leases")] : []),
+    ...gaps(sample),
   ];
 }
 
@@ -104,10 +127,12 @@ async function lease(about: About, id: string, signal: AbortSignal): Promise<HTM
   const found = await post<LeaseKeys>("/api/lease", { id }, signal);
   if (!found) return [];
   const times = element("p", {}, `Granted for ${duration(found.granted_seconds)}. Expires in `, timeLeft(found), ".");
-  return [times, ...keysOf(found), revokeControl(about, found.id)];
+  const sample = await activity({ about: "lease", id }, signal);
+  const by = element("p", {}, "Renewed by: ", renewer(sample, found.id));
+  return [times, by, ...gaps(sample), ...keysOf(found), revokeControl(about, found.id)];
 }
 
-function lock(about: About, { name, count, queue }: Lock): HTMLElement {
+function lock(about: About, { name, count, queue }: Lock, sample: Activity): HTMLElement {
   const title = show(fromBase64(name));
   const heading = element("h3", {}, element("bdi", {}, title));
   if (queue.length === 0)
@@ -115,13 +140,14 @@ function lock(about: About, { name, count, queue }: Lock): HTMLElement {
   const isElection = queue.some(({ value }) => value !== "");
   const rows = queue.map(({ key, create_revision, value, lease: held }, index) => [
     index > 0 ? `waiting (#${index})` : element("span", { class: "state good" }, isElection ? "leader" : "holder"),
+    held ? renewer(sample, held.id) : "",
     keyLink(fromBase64(key)),
     ...(isElection ? [element("bdi", {}, show(fromBase64(value)))] : []),
     `revision ${number(create_revision)}`,
     held ? leaseLink(held.id) : "none",
     held ? timeLeft(held) : "never",
   ]);
-  const headers = ["Position", "Key", ...(isElection ? ["Value"] : []), "Since", "Lease", "Expires in"];
+  const headers = ["Position", "Client", "Key", ...(isElection ? ["Value"] : []), "Since", "Lease", "Expires in"];
   const holder = queue[0]?.lease;
   const next = holder
     ? `It is released when the ${isElection ? "leader" : "holder"} gives it up, or when its lease expires. If the lease is being renewed, its client is still running.`
@@ -137,13 +163,36 @@ function lock(about: About, { name, count, queue }: Lock): HTMLElement {
   );
 }
 
+/** Lists the locks that the members know but the console's search has missed, or was not allowed to find. */
+function otherLocks({ locks: all }: Activity, found: Lock[]): HTMLElement[] {
+  const shown = new Set(found.map(({ name }) => show(fromBase64(name))));
+  const contender = ({ lease, renewer }: Contender) =>
+    element("div", {}, renewer ? who(renewer) : lease ? leaseLink(lease, `lease ${lease}`) : "a key without a lease");
+  const rows = all
+    .filter(({ name }) => !shown.has(name))
+    .map(({ name, holder, waiters, waiter_count }) => [
+      element("bdi", {}, name),
+      holder ? contender(holder) : "unknown",
+      number(waiter_count),
+      element("div", {}, ...waiters.slice(0, WAITERS_SHOWN).map(contender)),
+    ]);
+  return rows.length > 0 ? [table(["Lock", "Holder", "Waiters", "Next"], rows, "Other locks")] : [];
+}
+
 async function locks(about: About, name: Key | undefined, signal: AbortSignal): Promise<HTMLElement[]> {
   const body = { name: name === undefined ? null : toBase64(name) };
-  const { locks: all, is_cut } = await post<{ locks: Lock[]; is_cut: boolean }>("/api/locks", body, signal);
+  const request = post<{ locks: Lock[]; is_cut: boolean }>("/api/locks", body, signal);
+  const found = await (name === undefined ? unlessDenied(request) : request);
+  const { locks: all, is_cut } = found ?? { locks: [], is_cut: true };
+  if (all.length === 0 && !is_cut) return [];
   all.sort((a, b) => b.count - a.count);
+  const sample = await activity({ about: "leases" }, signal);
+  const more = found ? "There may be more locks." : "You may not search all leases for locks.";
   return [
-    ...all.map((item) => lock(about, item)),
-    ...(is_cut ? [quiet("There may be more locks. Enter the name of one to see it.")] : []),
+    ...all.map((item) => lock(about, item, sample)),
+    ...(is_cut && name === undefined ? otherLocks(sample, all) : []),
+    ...(is_cut ? [quiet(`${more} Enter the name of one to see it.`)] : []),
+    ...(name === undefined ? [] : gaps(sample)),
   ];
 }
 

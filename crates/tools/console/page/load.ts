@@ -1,15 +1,21 @@
-// The Load tab: the busiest clients, RPCs and keys, and lagging watchers.
+// The Load tab: the busiest callers, prefixes, RPCs and keys, and lagging watchers.
 //
-// The members' counters are cumulative, so rates come from the difference between the last two samples. The keys are
-// counted over the same period, so that the tables agree. Only etched has per-client counters.
+// Callers, prefixes and watchers come from the samples of `etchedutl top`. The counters of RPCs are cumulative, so their
+// rates come from the difference between the last two samples of the metrics. The keys are counted over the same period,
+// so that those two tables agree.
 
+import { type Activity, activity, gaps, who } from "./activity.js";
 import { retrying } from "./api.js";
-import { update } from "./clock.js";
-import { element, messageOf, quiet, share, table } from "./element.js";
-import { type Client, health, type Member, type Metrics, type Sample } from "./health.js";
+import { pause, update } from "./clock.js";
+import { button, element, messageOf, problem, quiet, share, table } from "./element.js";
+import { health, type Metrics, type Sample } from "./health.js";
 import { periodNote, Rates, watch } from "./rates.js";
 import { counted, type Key, number, size } from "./text.js";
 
+/** The delay between samples of the activity. It keeps the load from an idle page low. */
+const PAUSE_MILLIS = 4500;
+/** A row is shown if it is among this many leaders of any column. */
+const LEADERS = 10;
 const ROWS_MAX = 20;
 
 /** Returns each counter's rate per second between two samples, summed over all members. */
@@ -33,49 +39,65 @@ function rates(
   return sums;
 }
 
-const names = (members: Member[]) => members.map(({ name, id }) => name || id).join(", ");
 const topRates = (all: Map<string, number>) =>
   [...all]
     .filter(([, rate]) => rate > 0)
     .sort((a, b) => b[1] - a[1])
     .slice(0, ROWS_MAX);
 
-/** Returns notes about the members that provide no per-client data. */
-function missingDataNotes(members: Member[], what: string): HTMLElement[] {
-  const onEtcd = members.filter(({ metrics }) => metrics?.is_etched === false);
-  const missing = members.filter(({ metrics }) => !metrics);
+/** Keeps the rows that lead in any measure. A client that only watches, for example, sends no requests. */
+function leaders<Row>(rows: Row[], ...measures: ((row: Row) => number)[]): Row[] {
+  const kept = new Set(measures.flatMap((of) => rows.toSorted((a, b) => of(b) - of(a)).slice(0, LEADERS)));
+  return rows.filter((row) => kept.has(row));
+}
+
+const perSecond = (count: number, seconds: number) => (count / seconds).toFixed(1);
+const bytesPerSecond = (bytes: number, seconds: number) => `${size(bytes / seconds)}/s`;
+
+function callers(sample: Activity): HTMLElement[] {
+  const { callers: all, members, seconds, is_approximate } = sample;
+  if (members.length === 0) return gaps(sample);
+  if (all.length === 0) return [quiet("There were no calls."), ...gaps(sample)];
+  const top = Math.max(1, all[0]?.requests ?? 1);
+  const rows = leaders(
+    all,
+    (it) => it.requests,
+    (it) => it.received_bytes,
+    (it) => it.sent_bytes,
+  ).map((caller) => [
+    who(caller),
+    share(caller.requests, top, perSecond(caller.requests, seconds)),
+    bytesPerSecond(caller.received_bytes, seconds),
+    bytesPerSecond(caller.sent_bytes, seconds),
+    caller.members.join(", "),
+  ]);
   return [
-    ...(onEtcd.length > 0 ? [quiet(`etcd does not report ${what} (${names(onEtcd)}).`)] : []),
-    ...(missing.length > 0 ? [quiet(`There are no metrics from ${names(missing)}.`)] : []),
+    table(["Caller", "Requests per second", "Sent", "Received", "Members"], rows, "Callers"),
+    periodNote(seconds * 1000),
+    ...(is_approximate
+      ? [quiet("There are too many callers or prefixes to count each, so these are lower bounds.")]
+      : []),
+    ...gaps(sample),
   ];
 }
 
-function clients(latest: Sample, previous?: Sample): HTMLElement[] {
-  const { members } = latest;
-  const notes = missingDataNotes(members, "which client sends the requests. The calls and keys below may identify it");
-  if (!members.some(({ metrics }) => metrics?.is_etched)) return notes;
-  if (!previous) return [quiet("Measuring…")];
-  const ratesOf = (name: keyof Client) =>
-    rates(latest, previous, ({ clients }) =>
-      Object.entries(clients).map(([address, client]) => [address, client[name]]),
-    );
-  const [requests, received, sent] = [ratesOf("requests"), ratesOf("received_bytes"), ratesOf("sent_bytes")];
-  // A client that only watches sends no requests.
-  const addresses = new Set([requests, sent, received].flatMap((all) => topRates(all).map(([address]) => address)));
-  const top = Math.max(1, ...requests.values());
-  const rows = [...addresses].map((address) => [
-    element("code", {}, address),
-    share(requests.get(address) ?? 0, top, (requests.get(address) ?? 0).toFixed(1)),
-    `${size(received.get(address) ?? 0)}/s`,
-    `${size(sent.get(address) ?? 0)}/s`,
+function prefixes({ prefixes: all, members, seconds }: Activity): HTMLElement[] {
+  if (members.length === 0) return [quiet("No member reports its reads and writes by prefix.")];
+  if (all.length === 0) return [quiet("No keys were read or written.")];
+  const top = Math.max(1, ...all.flatMap(({ reads, writes }) => [reads, writes]));
+  const rows = leaders(
+    all,
+    (it) => it.reads + it.writes,
+    (it) => it.read_bytes,
+    (it) => it.written_bytes,
+  ).map((it) => [
+    element("bdi", {}, it.prefix),
+    share(it.writes, top, perSecond(it.writes, seconds)),
+    bytesPerSecond(it.written_bytes, seconds),
+    share(it.reads, top, perSecond(it.reads, seconds)),
+    bytesPerSecond(it.read_bytes, seconds),
   ]);
-  const note = quiet("Clients are identified by address. This console is one of them.");
-  return [
-    table(["Client", "Requests per second", "Sent", "Received"], rows, "Clients"),
-    periodNote(latest.at - previous.at),
-    note,
-    ...notes,
-  ];
+  return [table(["Prefix", "Writes per second", "Written", "Reads per second", "Read"], rows, "Busiest prefixes")];
 }
 
 function calls(latest: Sample, previous?: Sample): HTMLElement[] {
@@ -87,27 +109,29 @@ function calls(latest: Sample, previous?: Sample): HTMLElement[] {
   return [table(["Call", "Per second"], rows, "Calls"), periodNote(latest.at - previous.at)];
 }
 
-function watchers({ members }: Sample): HTMLElement[] {
-  const rows = members.flatMap(({ id, name, metrics }) => {
-    if (!metrics?.is_etched)
-      return metrics?.slow_watchers ? [["unknown", name || id, number(metrics.slow_watchers), "", ""]] : [];
-    return Object.entries(metrics.clients)
-      .filter(([, client]) => client.slow_watchers > 0)
-      .sort((a, b) => b[1].lag_revisions - a[1].lag_revisions)
-      .slice(0, ROWS_MAX)
-      .map(([address, { slow_watchers, lag_revisions, pending_events }]) => [
-        address,
-        name || id,
-        number(slow_watchers),
-        counted(lag_revisions, "revision"),
-        number(pending_events),
-      ]);
+/** Of a member that gives no sample, the metrics still tell how many watchers lag. */
+function watchers(sample: Activity, metrics?: Sample): HTMLElement[] {
+  const rows = sample.watchers
+    .slice(0, ROWS_MAX)
+    .map(({ owner, member, revisions, pending_events }, at) => [
+      element("bdi", {}, sample.watched[at]),
+      who(owner),
+      member,
+      counted(revisions, "revision"),
+      number(pending_events),
+    ]);
+  const more = sample.watchers.length - rows.length + sample.omitted_watchers;
+  const others = sample.missing.map(({ member }) => {
+    const count = metrics?.members.find(({ name }) => name === member)?.metrics?.slow_watchers;
+    const known = count === undefined ? "" : ` It has ${counted(count, "lagging watcher")}.`;
+    return quiet(`${member} does not report whose watchers lag.${known}`);
   });
-  const headers = ["Client", "Member", "Watchers", "Behind by", "Pending events"];
-  const none = members.some(({ metrics }) => metrics) ? [quiet("No watchers are lagging.")] : [];
+  const headers = ["Keys", "Owner", "Member", "Behind by", "Pending events"];
+  const none = sample.members.length > 0 ? [quiet("No watchers are lagging.")] : [];
   return [
     ...(rows.length > 0 ? [table(headers, rows, "Lagging watchers")] : none),
-    ...missingDataNotes(members, "which clients have lagging watchers"),
+    ...(more > 0 ? [quiet(`${number(more)} more are lagging.`)] : []),
+    ...others,
   ];
 }
 
@@ -125,25 +149,41 @@ function mostWrittenKeys(separator: Key, signal: AbortSignal): HTMLElement {
 export function loadView(separator: Key, signal: AbortSignal): HTMLElement {
   const part = (title: string, ...children: HTMLElement[]) =>
     element("section", {}, element("h2", {}, title), ...children);
-  const sampled = (title: string, draw: (latest: Sample, previous?: Sample) => HTMLElement[]) => {
-    const body = element("div", {}, quiet("Measuring…"));
-    return part(
-      title,
-      health.listen((latest, previous) => update(body, draw(latest, previous)), signal),
-      body,
-    );
+  const body = () => element("div", {}, quiet("Measuring…"));
+  const [callerList, prefixList, watcherList, callList] = [body(), body(), body(), body()];
+  let metrics: Sample | undefined;
+  const age = health.listen((latest, previous) => {
+    metrics = latest;
+    return update(callList, calls(latest, previous));
+  }, signal);
+
+  // The watch receives every value that is written, so it starts by itself only if a member counts no prefixes.
+  const watchKeys = () => offer.parentNode && offer.replaceWith(mostWrittenKeys(separator, signal));
+  const offer: HTMLElement = element("div", {}, element("div", { class: "bar" }, button("Watch all keys", watchKeys)));
+
+  const follow = async () => {
+    while (!signal.aborted) {
+      try {
+        const sample = await activity({ about: "load" }, signal);
+        update(callerList, callers(sample));
+        update(prefixList, prefixes(sample));
+        update(watcherList, watchers(sample, metrics));
+        if (sample.missing.some(({ reason }) => reason === "unsupported")) watchKeys();
+      } catch (error) {
+        update(callerList, [problem(error)]);
+        for (const list of [prefixList, watcherList]) update(list, [quiet("Unknown, because the sample failed.")]);
+      }
+      await pause(PAUSE_MILLIS, signal);
+    }
   };
+  void follow();
   return element(
     "div",
     { class: "sections" },
     element("h1", { class: "unseen" }, "Load"),
-    sampled("Clients", clients),
-    element(
-      "div",
-      { class: "columns" },
-      part("Most written keys", mostWrittenKeys(separator, signal)),
-      sampled("Calls", calls),
-    ),
-    sampled("Lagging watchers", watchers),
+    part("Callers", callerList),
+    part("Busiest prefixes", prefixList),
+    part("Lagging watchers", watcherList),
+    element("div", { class: "columns" }, part("Most written keys", offer), part("Calls", age, callList)),
   );
 }

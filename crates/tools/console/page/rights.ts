@@ -24,6 +24,13 @@ function prefixOf(key: Key, end: Key): Key | undefined {
   return end === key.slice(0, -1) + String.fromCharCode(last + 1) ? key : undefined;
 }
 
+/** Returns the prefixes that the roles of a user without the root role allow them to read. */
+export async function readablePrefixes(signal: AbortSignal): Promise<Key[]> {
+  const { roles } = await post<Users>("/api/users", {}, signal);
+  const readable = roles.flatMap((role) => role.permissions).filter(({ access }) => access !== "write");
+  return [...new Set(readable.flatMap(({ key, range_end }) => prefixOf(fromBase64(key), fromBase64(range_end)) ?? []))];
+}
+
 /** Describes the key range of a permission. */
 export function range(permission: Permission): string {
   const key = fromBase64(permission.key);

@@ -108,7 +108,7 @@ pub(crate) struct Named {
 }
 
 impl Named {
-    fn id(&self) -> Result<i64, StoreError> {
+    pub(crate) fn id(&self) -> Result<i64, StoreError> {
         let id = u64::from_str_radix(&self.id, 16).map(u64::cast_signed);
         id.map_err(|_| {
             StoreError::BadRequest("a lease ID must consist of up to 16 hexadecimal digits")

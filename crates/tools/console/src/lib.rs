@@ -12,6 +12,7 @@
 //! - Every response is bounded in size. Data comes from the cluster, or from the backup for compacted revisions.
 
 mod access;
+mod activity;
 mod backup;
 mod change;
 mod cluster;
@@ -26,6 +27,7 @@ mod scan;
 mod search;
 mod server;
 mod sorter;
+mod space;
 mod store;
 mod table;
 mod times;

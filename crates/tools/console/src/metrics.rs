@@ -1,6 +1,4 @@
 //! The member metrics that the page shows.
-//!
-//! etcd has no metrics for individual clients, so that field is empty for etcd.
 
 use std::collections::BTreeMap;
 
@@ -9,30 +7,17 @@ use serde::Serialize;
 
 #[derive(Debug, Default, PartialEq, Serialize)]
 pub(crate) struct Metrics {
-    is_etched: bool,
     /// The cumulative WAL fsync histogram, as upper bounds in seconds with their counts. The last bucket counts all
     /// fsyncs.
     syncs: Vec<(String, f64)>,
     /// The number of calls of each method.
     calls: BTreeMap<String, f64>,
     slow_watchers: f64,
-    /// Keyed by client address.
-    clients: BTreeMap<String, Client>,
-}
-
-#[derive(Debug, Default, PartialEq, Serialize)]
-struct Client {
-    requests: f64,
-    received_bytes: f64,
-    sent_bytes: f64,
-    slow_watchers: f64,
-    lag_revisions: f64,
-    pending_events: f64,
 }
 
 impl Metrics {
     pub(crate) fn from_scrape(scrape: &Scrape) -> Self {
-        let mut metrics = Self { is_etched: scrape.is_etched(), ..Self::default() };
+        let mut metrics = Self::default();
         scrape.samples.iter().for_each(|sample| metrics.add(sample));
         metrics
     }
@@ -47,26 +32,6 @@ impl Metrics {
                 *self.calls.entry(label("grpc_method")).or_default() += value;
             }
             "etcd_debugging_mvcc_slow_watcher_total" => self.slow_watchers = value,
-            _ => {
-                if let Some(name) = name.strip_prefix("etched_client_") {
-                    self.add_client_sample(label("client"), name, value);
-                }
-            }
-        }
-    }
-
-    fn add_client_sample(&mut self, address: String, name: &str, value: f64) {
-        if address.is_empty() {
-            return;
-        }
-        let client = self.clients.entry(address).or_default();
-        match name {
-            "requests_total" => client.requests = value,
-            "received_bytes_total" => client.received_bytes = value,
-            "sent_bytes_total" => client.sent_bytes = value,
-            "slow_watchers" => client.slow_watchers = value,
-            "watch_lag_revisions" => client.lag_revisions = value,
-            "pending_events" => client.pending_events = value,
             _ => {}
         }
     }

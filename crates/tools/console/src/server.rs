@@ -15,8 +15,8 @@ use crate::access::{SESSION_PATH, SessionAuth, guard};
 use crate::error::StoreError;
 use crate::store::Store;
 use crate::{
-    change, cluster, deletion, history, keys, leases, live, search, times, undelete, usage, users,
-    value,
+    activity, change, cluster, deletion, history, keys, leases, live, search, space, times,
+    undelete, users, value,
 };
 
 /// Maximum request size. A server accepts 1.5 MiB by default, and the same text is larger in JSON.
@@ -37,10 +37,11 @@ macro_rules! script {
 }
 
 /// The files of the page: path, type and content.
-const FILES: [(&str, &str, &str); 25] = [
+const FILES: [(&str, &str, &str); 27] = [
     ("/", HTML, include_str!("../page/index.html")),
     ("/page.css", CSS, include_str!("../page/page.css")),
     ("/icon.svg", SVG, include_str!("../page/icon.svg")),
+    script!("activity.js"),
     script!("api.js"),
     script!("change.js"),
     script!("clock.js"),
@@ -59,6 +60,7 @@ const FILES: [(&str, &str, &str); 25] = [
     script!("rates.js"),
     script!("rights.js"),
     script!("search.js"),
+    script!("space.js"),
     script!("text.js"),
     script!("time.js"),
     script!("tree.js"),
@@ -162,7 +164,15 @@ pub(crate) fn router(shared: AppState) -> Router {
         )
         .route(
             "/api/usage",
-            read_route(|store, request| async move { usage::usage(&store, request).await }),
+            read_route(|store, request| async move { space::sizes(&store, request).await }),
+        )
+        .route(
+            "/api/quotas",
+            read_route(|store, Nothing {}| async move { space::quotas(&store).await }),
+        )
+        .route(
+            "/api/activity",
+            read_route(|store, request| async move { activity::sample(&store, request).await }),
         )
         .route(
             "/api/leases",

@@ -30,8 +30,10 @@ fn is_unauthenticated(status: &Status) -> bool {
 }
 
 pub(crate) struct Store {
-    client: Arc<Client>,
+    pub(crate) client: Arc<Client>,
     pub(crate) observer: Observer,
+    /// Held during a sample, because a member allows each user only a few at a time.
+    pub(crate) activity: Mutex<Option<etched_activity::Observer>>,
     /// The prefix of an etcdctl command for this cluster.
     pub(crate) etcdctl: String,
     /// The common name of the client certificate, which a cluster may use as the user name.
@@ -64,6 +66,7 @@ impl Store {
         Self {
             client,
             observer,
+            activity: Mutex::default(),
             etcdctl,
             common_name,
             connection,
@@ -169,6 +172,28 @@ impl Store {
             }
             return Err(status.into());
         }
+    }
+
+    /// Like [`Self::read`], for a call that may go on to other members with the token of the channel.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub(crate) async fn read_at_any_member<T, F>(
+        &self,
+        call: impl Fn(Channel) -> F,
+    ) -> Result<T, StoreError>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let (channel, number) = self.channel().await?;
+        let is_lost = match call(channel).await {
+            Err(Error::Unavailable(_)) => true,
+            Err(Error::Unauthenticated(_)) => false,
+            answer => return Ok(answer?),
+        };
+        self.drop_channel(number, is_lost).await;
+        let (channel, _) = self.channel().await?;
+        Ok(call(channel).await?)
     }
 
     /// Sends a write request. It is retried only after a new login, because the cluster is then known to have rejected

@@ -1,11 +1,11 @@
-//! Estimates database usage by prefix.
+//! Estimates database usage by prefix, where no member reports the exact sizes.
 //!
-//! The cluster can count the keys under a prefix but does not report their size. Reading everything would load the
+//! etcd can count the keys under a prefix but does not report their size. Reading everything would load the
 //! cluster, so the size is extrapolated from a few values per prefix.
 
 use etched_proto::etcdserverpb as pb;
 use etched_proto::keys::{prefix_end, prefix_start};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::error::StoreError;
 use crate::keys::{Child, Key, Level, children};
@@ -18,11 +18,6 @@ const SAMPLES: i64 = 8;
 /// Maximum number of times that a directory is broken down into its children. This happens if the directory holds
 /// nearly all of the bytes, as `/registry/` often does.
 const SPLITS_MAX: usize = 4;
-
-#[derive(Debug, Deserialize)]
-pub(crate) struct Query {
-    separator: Key,
-}
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Usage {
@@ -45,8 +40,12 @@ struct Prefix {
 
 /// # Errors
 /// [`StoreError`].
-pub(crate) async fn usage(store: &Store, Query { separator }: Query) -> Result<Usage, StoreError> {
-    let (mut found, is_cut) = list(store, &Key::default(), &separator).await?;
+pub(crate) async fn usage(
+    store: &Store,
+    prefix: &Key,
+    separator: &Key,
+) -> Result<Usage, StoreError> {
+    let (mut found, is_cut) = list(store, prefix, separator).await?;
     let mut prefixes: Vec<Prefix> = Vec::new();
     for splits in 0.. {
         for child in found {
@@ -58,7 +57,7 @@ pub(crate) async fn usage(store: &Store, Query { separator }: Query) -> Result<U
         if splits == SPLITS_MAX || !largest.is_folder || largest.bytes / 4 < rest {
             break;
         }
-        let (parts, is_cut) = list(store, &largest.key, &separator).await?;
+        let (parts, is_cut) = list(store, &largest.key, separator).await?;
         if is_cut || !parts.iter().any(|part| part.is_folder) {
             break;
         }

@@ -1,16 +1,17 @@
 import { post } from "./api.js";
 import { loading, section, update } from "./clock.js";
-import { element, quiet, share, table } from "./element.js";
+import { element, quiet, table } from "./element.js";
 import { health } from "./health.js";
 import { latency } from "./latency.js";
 import { leases } from "./leases.js";
 import { range } from "./rights.js";
-import { duration, fromBase64, number, query, show, size, toBase64 } from "./text.js";
+import { quotas, usage } from "./space.js";
+import { duration, number, size } from "./text.js";
 const SLOW_REFRESH_MILLIS = 60_000;
 export function clusterView(separator, signal) {
     const list = element("div", {}, loading());
     const age = health.listen((sample) => update(list, members(sample)), signal);
-    return element("div", { class: "sections" }, element("h1", { class: "unseen" }, "Cluster"), element("section", {}, element("h2", {}, "Members"), age, list), latency(signal), section("Prefixes", () => usage(separator, signal), signal, SLOW_REFRESH_MILLIS), section("Leases", () => leases(signal), signal), section("Users and roles", () => users(signal), signal, SLOW_REFRESH_MILLIS));
+    return element("div", { class: "sections" }, element("h1", { class: "unseen" }, "Cluster"), element("section", {}, element("h2", {}, "Members"), age, list), section("Prefixes", () => usage(separator, signal), signal, SLOW_REFRESH_MILLIS), section("Quotas", () => quotas(signal), signal, SLOW_REFRESH_MILLIS), latency(signal), section("Leases", () => leases(signal), signal), section("Users and roles", () => users(signal), signal, SLOW_REFRESH_MILLIS));
 }
 function cells(row, member) {
     const { id, role, state, lag, server, version, usedBytes, quotaBytes, freeBytes, syncSeconds } = row;
@@ -19,7 +20,7 @@ function cells(row, member) {
     const title = element("div", {}, name, quiet(member?.urls.join(", ") ?? ""));
     if (member?.error)
         title.append(element("div", { class: isBad ? "problem" : "quiet" }, member.error));
-    const release = quiet(`${server === "etched" ? "as etcd " : ""}${version}`);
+    const release = quiet(server === "etched" ? `${row.release ?? ""} as etcd ${version}` : `${version}`);
     const quota = quotaBytes === null ? "" : ` of ${size(quotaBytes)}`;
     const free = quiet(freeBytes === null ? "" : `${size(freeBytes)} free on disk`);
     return [
@@ -57,17 +58,4 @@ async function users(signal) {
         table(["User", "Roles"], all.map(({ name, roles: granted }) => [name, granted.join(", ") || "none"]), "Users"),
         table(["Role", "Permissions"], roles.map(({ name, permissions }) => [name, name === "root" ? "everything" : rights(permissions)]), "Roles"),
     ];
-}
-async function usage(separator, signal) {
-    const { prefixes, is_cut } = await post("/api/usage", { separator: toBase64(separator) }, signal);
-    if (prefixes.length === 0)
-        return [quiet("There are no keys.")];
-    const max = Math.max(1, prefixes[0]?.bytes ?? 1);
-    const rows = prefixes.map(({ key, keys, bytes, is_estimate }) => [
-        element("a", { href: `#/keys?${query(fromBase64(key), separator)}` }, element("bdi", {}, show(fromBase64(key)))),
-        number(keys),
-        share(bytes, max, `${is_estimate ? "about " : ""}${size(bytes)}`),
-    ]);
-    const text = `Newest revisions only; sizes are estimated from a few values.${is_cut ? " Some prefixes are not shown." : ""}`;
-    return [table(["Prefix", "Keys", "Size"], rows, "Usage"), quiet(text)];
 }

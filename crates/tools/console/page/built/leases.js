@@ -1,8 +1,10 @@
-import { post } from "./api.js";
+import { activity, gaps, who } from "./activity.js";
+import { DENIED, hasStatus, post } from "./api.js";
 import { confirmation } from "./change.js";
 import { section, ticking } from "./clock.js";
 import { button, element, keyLink, notify, quiet, table } from "./element.js";
 import { counted, duration, fromBase64, number, parse, show, toBase64 } from "./text.js";
+const WAITERS_SHOWN = 3;
 const TRACKED_LEASES_MAX = 5000;
 const latest = new Map();
 export const leaseLink = (id, text = id) => element("a", { href: `#/leases/${id}` }, element("code", {}, text));
@@ -19,15 +21,34 @@ function timeLeft({ id, seconds }) {
         return left < 0 ? "expired, unless it was renewed" : `${duration(left)}${last.isRenewed ? " (renewed)" : ""}`;
     });
 }
+function renewer(sample, id) {
+    const found = sample.leases.find((lease) => lease.id === id);
+    if (!found)
+        return "unknown";
+    return element("span", {}, who(found.renewer), !found.is_renewed && ", granted only");
+}
+const unlessDenied = (request) => request.catch((error) => (hasStatus(error, DENIED) ? undefined : Promise.reject(error)));
 export async function leases(signal) {
-    const { count, asked, soonest } = await post("/api/leases", {}, signal);
-    if (count === 0)
+    const all = await unlessDenied(post("/api/leases", {}, signal));
+    if (all?.count === 0)
         return [quiet("There are no leases.")];
-    const rows = soonest.map((lease) => [leaseLink(lease.id), timeLeft(lease), duration(lease.granted_seconds)]);
-    const caption = asked < count ? `Next to expire, of ${number(asked)} checked:` : "Next to expire:";
+    const sample = await activity({ about: "leases" }, signal);
+    const own = sample.leases.map(({ id, ttl, idle_seconds }) => ({
+        id,
+        seconds: Math.floor(ttl - idle_seconds),
+        granted_seconds: ttl,
+    }));
+    const rows = (all?.soonest ?? own).map((lease) => [
+        leaseLink(lease.id),
+        timeLeft(lease),
+        duration(lease.granted_seconds),
+        renewer(sample, lease.id),
+    ]);
+    const checked = all && all.asked < all.count ? `, of ${number(all.asked)} checked` : "";
     return [
-        quiet(`${counted(count, "lease")}. ${caption}`),
-        table(["Lease", "Expires in", "Granted for"], rows, "Leases"),
+        quiet(all ? `${counted(all.count, "lease")}. Next to expire${checked}:` : "You may not list all leases."),
+        ...(rows.length > 0 ? [table(["Lease", "Expires in", "Granted for", "Renewed by"], rows, "Leases")] : []),
+        ...gaps(sample),
     ];
 }
 function keysOf({ count, keys }) {
@@ -63,9 +84,11 @@ async function lease(about, id, signal) {
     if (!found)
         return [];
     const times = element("p", {}, `Granted for ${duration(found.granted_seconds)}. Expires in `, timeLeft(found), ".");
-    return [times, ...keysOf(found), revokeControl(about, found.id)];
+    const sample = await activity({ about: "lease", id }, signal);
+    const by = element("p", {}, "Renewed by: ", renewer(sample, found.id));
+    return [times, by, ...gaps(sample), ...keysOf(found), revokeControl(about, found.id)];
 }
-function lock(about, { name, count, queue }) {
+function lock(about, { name, count, queue }, sample) {
     const title = show(fromBase64(name));
     const heading = element("h3", {}, element("bdi", {}, title));
     if (queue.length === 0)
@@ -73,26 +96,48 @@ function lock(about, { name, count, queue }) {
     const isElection = queue.some(({ value }) => value !== "");
     const rows = queue.map(({ key, create_revision, value, lease: held }, index) => [
         index > 0 ? `waiting (#${index})` : element("span", { class: "state good" }, isElection ? "leader" : "holder"),
+        held ? renewer(sample, held.id) : "",
         keyLink(fromBase64(key)),
         ...(isElection ? [element("bdi", {}, show(fromBase64(value)))] : []),
         `revision ${number(create_revision)}`,
         held ? leaseLink(held.id) : "none",
         held ? timeLeft(held) : "never",
     ]);
-    const headers = ["Position", "Key", ...(isElection ? ["Value"] : []), "Since", "Lease", "Expires in"];
+    const headers = ["Position", "Client", "Key", ...(isElection ? ["Value"] : []), "Since", "Lease", "Expires in"];
     const holder = queue[0]?.lease;
     const next = holder
         ? `It is released when the ${isElection ? "leader" : "holder"} gives it up, or when its lease expires. If the lease is being renewed, its client is still running.`
         : "The first key has no lease, so it stays until somebody deletes it.";
     return element("div", { class: "lock" }, heading, table(headers, rows, `Queue of ${title}`), count > queue.length && quiet(`${number(count - queue.length)} more waiting.`), quiet(next), holder && revokeControl(about, holder.id));
 }
+function otherLocks({ locks: all }, found) {
+    const shown = new Set(found.map(({ name }) => show(fromBase64(name))));
+    const contender = ({ lease, renewer }) => element("div", {}, renewer ? who(renewer) : lease ? leaseLink(lease, `lease ${lease}`) : "a key without a lease");
+    const rows = all
+        .filter(({ name }) => !shown.has(name))
+        .map(({ name, holder, waiters, waiter_count }) => [
+        element("bdi", {}, name),
+        holder ? contender(holder) : "unknown",
+        number(waiter_count),
+        element("div", {}, ...waiters.slice(0, WAITERS_SHOWN).map(contender)),
+    ]);
+    return rows.length > 0 ? [table(["Lock", "Holder", "Waiters", "Next"], rows, "Other locks")] : [];
+}
 async function locks(about, name, signal) {
     const body = { name: name === undefined ? null : toBase64(name) };
-    const { locks: all, is_cut } = await post("/api/locks", body, signal);
+    const request = post("/api/locks", body, signal);
+    const found = await (name === undefined ? unlessDenied(request) : request);
+    const { locks: all, is_cut } = found ?? { locks: [], is_cut: true };
+    if (all.length === 0 && !is_cut)
+        return [];
     all.sort((a, b) => b.count - a.count);
+    const sample = await activity({ about: "leases" }, signal);
+    const more = found ? "There may be more locks." : "You may not search all leases for locks.";
     return [
-        ...all.map((item) => lock(about, item)),
-        ...(is_cut ? [quiet("There may be more locks. Enter the name of one to see it.")] : []),
+        ...all.map((item) => lock(about, item, sample)),
+        ...(is_cut && name === undefined ? otherLocks(sample, all) : []),
+        ...(is_cut ? [quiet(`${more} Enter the name of one to see it.`)] : []),
+        ...(name === undefined ? [] : gaps(sample)),
     ];
 }
 async function lockOrLease(about, name, signal) {

@@ -7,6 +7,11 @@ function prefixOf(key, end) {
     const last = key.charCodeAt(key.length - 1);
     return end === key.slice(0, -1) + String.fromCharCode(last + 1) ? key : undefined;
 }
+export async function readablePrefixes(signal) {
+    const { roles } = await post("/api/users", {}, signal);
+    const readable = roles.flatMap((role) => role.permissions).filter(({ access }) => access !== "write");
+    return [...new Set(readable.flatMap(({ key, range_end }) => prefixOf(fromBase64(key), fromBase64(range_end)) ?? []))];
+}
 export function range(permission) {
     const key = fromBase64(permission.key);
     const end = fromBase64(permission.range_end);
