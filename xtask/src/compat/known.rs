@@ -55,7 +55,8 @@ fn rows_of(tables: &[Table], name: &str) -> BTreeSet<String> {
 /// Returns the methods defined in the `.proto` files.
 fn calls(files: &[TextFile]) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
-    for file in files.iter().filter(|file| file.path.ends_with(".proto")) {
+    let is_of_etcd = |path: &str| path.ends_with(".proto") && !path.starts_with("proto/etchedpb/");
+    for file in files.iter().filter(|file| is_of_etcd(&file.path)) {
         let mut service = "";
         for line in file.text.lines().map(str::trim) {
             let word = |line: &str| line.split([' ', '(', '{']).next().unwrap_or_default().len();
