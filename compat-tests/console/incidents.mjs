@@ -208,7 +208,7 @@ const tests = {
       await rows(page, "Calls").getByText("Put").waitFor();
       if (!IS_ETCHED) return await page.getByText("runs etcd or an older etched, so the requests").first().waitFor();
       await rows(page, "Callers").first().getByText("127.0.0.9").waitFor();
-      await rows(page, "Busiest prefixes").first().getByText("/jobs/retry").waitFor();
+      await rows(page, "Busiest prefixes").first().getByText("/jobs/", { exact: true }).waitFor();
     } finally {
       isLooping = false;
       await ended;
