@@ -65,7 +65,7 @@ fn bash_completion_offers_commands_flags_and_values() {
     let completions = |words: &[&str]| completions(&directory, words).join(" ");
     assert_eq!(
         completions(&["etchedutl", ""]),
-        "backup cluster completion console defrag hashkv help migrate recover snapshot status version"
+        "backup cluster completion console defrag du hashkv help keys migrate quota recover snapshot status top version"
     );
     assert_eq!(completions(&["etchedutl", "h"]), "hashkv help");
     assert_eq!(completions(&["etchedutl", "snapshot", ""]), "restore status");
