@@ -127,6 +127,12 @@ async fn call(
     if method.server_streams {
         Ok(response::streaming(response, method.output).await)
     } else {
-        response::unary(response, method.output).await
+        // The JSON text replaces the gRPC message, whose permit ends with it.
+        Ok(response::unary(response, method.output).await?.map(|body| match body {
+            Body::Full(Some(text)) => {
+                Body::text(frontend.memory.count_unsent(context.caller, text))
+            }
+            chunked => chunked,
+        }))
     }
 }

@@ -32,7 +32,8 @@ pub(super) async fn unary(
     let remaining = remaining.ok_or_else(|| malformed(Malformed))?;
     first.advance(PREFIX_LEN);
     let mut encoder = Encoder::new(message, Escape::Plain);
-    let mut out = Vec::new();
+    // Without room for the end of the message, the buffer would double after a large value.
+    let mut out = Vec::with_capacity(first.len() / 3 * 4 + 512);
     encoder.push(&first, &mut out).map_err(malformed)?;
     let body = if remaining == 0 {
         encoder.finish(&mut out).map_err(malformed)?;
