@@ -299,7 +299,11 @@ func TestFloodsStayWithinMemoryLimitAndSpareAQuietClient(t *testing.T) {
 		require.NotEmpty(t, cases)
 	} else {
 		rand.New(rand.NewPCG(seed, 0)).Shuffle(len(cases), func(a, b int) { cases[a], cases[b] = cases[b], cases[a] })
-		cases = cases[:GateOrAll(40, len(cases))]
+		// Large JSON writes come closest to the limit, so every sample has them.
+		sampled := GateOrAll(40, len(cases))
+		cases = append(cases[:sampled], slices.DeleteFunc(cases[sampled:], func(c floodCase) bool {
+			return c.method.Name() != "Put" || c.transport != flood.JSON || !c.isLarge || c.factor == 1
+		})...)
 	}
 	var worstPeak int
 	var worstLatency time.Duration

@@ -64,8 +64,19 @@ fn run_server() -> ExitCode {
                 log = banner::when_ready(log, banner::text(&settings));
             }
             dispatcher::set_global_default(log).expect("nothing else sets the subscriber");
+            return_memory_under_small_limit();
             start::start(*settings)
         }
+    }
+}
+
+/// Makes the allocator return freed memory at once under a small limit. Large requests can otherwise leave 60 MiB of it
+/// in the process. Larger limits have room for that, and save the page faults.
+fn return_memory_under_small_limit() {
+    const SMALL_LIMIT: usize = 256 << 20;
+    let limit = etched_system::init_limits().budgets(None).hard_limit;
+    if limit.is_some_and(|limit| limit < SMALL_LIMIT) {
+        mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, 0);
     }
 }
 
