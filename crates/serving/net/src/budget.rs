@@ -186,7 +186,8 @@ impl ConnectionBudget {
     /// Closes the last of `ranked` until at most `target` bytes are in use. Returns the bytes that they held.
     fn close_down_to(&self, target: usize, mut ranked: Vec<(Rank, Arc<AccountState>)>) -> usize {
         let address = ranked.last().and_then(|(_, account)| account.address);
-        let (mut closed, mut bytes) = (0, 0);
+        let mut closed = 0;
+        let mut bytes = 0;
         while self.used() > target
             && let Some((_, account)) = ranked.pop()
         {

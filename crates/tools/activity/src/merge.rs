@@ -1,6 +1,6 @@
 //! Merges the answers of the members.
 //!
-//! Loads are added up. A lease belongs to whoever renewed it last at any member. All members hold the queue of a lock, so
+//! Loads are added up. A lease belongs to its latest renewer at any member. All members hold the queue of a lock, so
 //! the newest copy is used, and its leases are looked up among the renewers of all members.
 
 use std::cmp::Reverse;
@@ -169,7 +169,8 @@ fn lock(queue: pb::LockQueue, leases: &BTreeMap<i64, Lease>) -> Lock {
         renewer: leases.get(id).map(|lease| lease.renewer.clone()),
         member: leases.get(id).map(|lease| lease.member.clone()),
     });
-    let (holder, waiter_count) = (contenders.next(), queue.length.saturating_sub(1));
+    let holder = contenders.next();
+    let waiter_count = queue.length.saturating_sub(1);
     Lock { name: Key(queue.name), holder, waiters: contenders.collect(), waiter_count }
 }
 

@@ -65,7 +65,8 @@ impl Certificates {
 impl Usage {
     fn into_warning(self) -> Option<ClientCertificate> {
         let expiry = &self.certificate.expiry;
-        let (expires_soon, refusal) = (expiry.is_near(), self.certificate.refusal());
+        let expires_soon = expiry.is_near();
+        let refusal = self.certificate.refusal();
         (expires_soon || refusal.is_some()).then(|| ClientCertificate {
             name: expiry.name.clone(),
             expires_at: expiry.time,

@@ -74,7 +74,8 @@ impl Windows {
             return Err(Error::TooManyRequests);
         }
         let id = self.last_id.fetch_add(1, Ordering::Relaxed);
-        let (callers, prefixes) = (Summary::new(), Summary::new());
+        let callers = Summary::new();
+        let prefixes = Summary::new();
         open.push(Window { id, view, total: [0; 3], callers, prefixes });
         self.is_any_open.store(true, Ordering::Relaxed);
         Ok(OpenWindow { windows: self, id })

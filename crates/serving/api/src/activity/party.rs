@@ -1,4 +1,4 @@
-//! Names whoever is behind a call: the user, or else the certificate, or else the address.
+//! Names the sender of a call: the user, or else the certificate, or else the address.
 //!
 //! A name is made once per connection or login, and calls share it. It grants no access.
 

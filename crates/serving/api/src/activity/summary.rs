@@ -102,7 +102,8 @@ mod tests {
         }
         assert!(summary.has_evicted);
         let rows: HashMap<_, _> = summary.into_rows().collect();
-        let (requests_error, bytes_error) = (230_000 / 256, 22_100_000 / 256);
+        let requests_error = 230_000 / 256;
+        let bytes_error = 22_100_000 / 256;
         assert!((2000 - requests_error..=2000).contains(&rows[&FREQUENT][0]));
         assert!((2_000_000 - bytes_error..=2_000_000).contains(&rows[&LARGE][1]));
     }

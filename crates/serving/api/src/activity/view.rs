@@ -54,7 +54,8 @@ impl View {
     /// Whether the keys of this range may be named.
     pub(super) fn may_read(&self, authorizer: &Authorizer, key: &Bytes, range_end: &Bytes) -> bool {
         self.user.as_ref().is_none_or(|user| {
-            let (key, range_end) = (key.clone(), range_end.clone());
+            let key = key.clone();
+            let range_end = range_end.clone();
             let range = RangeRequest { key, range_end, ..RangeRequest::default() };
             authorizer.authorize_caller(user, Action::Range(&range)).is_ok()
         })

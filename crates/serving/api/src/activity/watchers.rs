@@ -54,7 +54,8 @@ impl WatchStreams {
             let is_named = view.may_read(authorizer, &lag.key, &lag.range_end);
             let [key, range_end] =
                 [lag.key, lag.range_end].map(|key| truncated(if is_named { &key } else { b"" }));
-            let (owner, pending_events) = (Some(party.to_proto()), lag.pending_events as u64);
+            let owner = Some(party.to_proto());
+            let pending_events = lag.pending_events as u64;
             LaggingWatcher { owner, key, range_end, revisions: lag.revisions, pending_events }
         };
         response.watchers = worst.into_iter().map(row).collect();

@@ -89,7 +89,7 @@ pub(crate) fn touches_key(txn: &pb::TxnRequest) -> bool {
     })
 }
 
-/// Returns the request to propose instead of `body`. Its ranges spare the quotas, whoever deletes them.
+/// Returns the request to propose instead of `body`. Its ranges spare the quotas, also for an administrator.
 ///
 /// # Errors
 /// The request changes the quotas, and the caller is no administrator.

@@ -81,7 +81,8 @@ async fn settings_of(client: &Client) -> Result<Vec<Setting>, Error> {
 }
 
 fn judge(name: &str, new: &[(&str, String)], others: &[Running]) -> Result<String, String> {
-    let (mut harms, mut warnings) = (String::new(), String::new());
+    let mut harms = String::new();
+    let mut warnings = String::new();
     for other in others.iter().filter(|other| other.settings.len() <= 1) {
         let extent =
             if other.settings.is_empty() { "its settings" } else { "settings besides the quota" };

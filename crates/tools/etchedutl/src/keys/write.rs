@@ -157,7 +157,8 @@ impl Read for ReadWithProgress<'_> {
 
 impl<'r> Request<'r> {
     fn new(args: &ParsedArguments, report: &'r Report) -> Result<Self, Failure> {
-        let (applies, has_shown) = (args.get(&APPLY), args.has(&SHOWN));
+        let applies = args.get(&APPLY);
+        let has_shown = args.has(&SHOWN);
         if has_shown && !applies {
             return Err(Failure::BadArguments("--shown needs --apply".to_owned()));
         }
@@ -231,7 +232,8 @@ impl<'r> Request<'r> {
     }
 
     fn print_summary(&self, preview: &Preview<'_>, name: &str) {
-        let (report, plan) = (self.report, &preview.plan);
+        let report = self.report;
+        let plan = &preview.plan;
         for (reason, count) in &plan.skipped {
             let (_, text, flag) = describe(*reason);
             let danger = match reason {

@@ -73,7 +73,7 @@ impl Replay {
         if self.oldest >= self.newest {
             return Ok(());
         }
-        // This read renews a token that has expired meanwhile.
+        // This read renews a token that has expired.
         current_revision(cluster, &self.keys).await?;
         self.watch(&cluster.channel().await?.0, cluster.response_timeout(), visit).await
     }

@@ -237,7 +237,8 @@ impl Call {
         body: &Bytes,
         result: Result<Framed, Status>,
     ) -> Result<Framed, Status> {
-        let (method, party) = (self.method, &*self.guard.party);
+        let method = self.method;
+        let party = &*self.guard.party;
         let took = pending.answered();
         // A sample waits on purpose.
         if took > self.frontend.config.slow_request_time() && method != Method::Sample {
@@ -328,7 +329,8 @@ impl Call {
                 let is_timed = message.len() > SMALL_BYTES || self.guard.is_slow();
                 let trace = if is_timed { self.guard.take_trace(Code::Ok) } else { None };
                 self.guard.finish(Code::Ok);
-                let (memory, caller) = (&self.frontend.memory, self.context.caller);
+                let memory = &self.frontend.memory;
+                let caller = self.context.caller;
                 let respond = |message| grpc::unary(message, self.encoding, self.deadline);
                 match (message, trace) {
                     (Framed::Whole(bytes), None) => {

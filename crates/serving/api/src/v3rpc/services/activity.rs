@@ -57,9 +57,12 @@ impl Activity for ActivityService {
             window.close(&mut response);
         }
         let api = frontend.serving().await?;
-        let (task_view, now) = (view.clone(), clock::now());
+        let task_view = view.clone();
+        let now = clock::now();
         let collect = move || {
-            let (activity, member, view) = (&api.activity, &api.member, &task_view);
+            let activity = &api.activity;
+            let member = &api.member;
+            let view = &task_view;
             if request.watchers {
                 activity.streams.report(view, &member.authorizer, &mut response);
             }
