@@ -276,15 +276,10 @@ func backupMetric(t *testing.T, address, name string) float64 {
 	return harness.Sample(t, get(t, "http://"+address+"/metrics"), "etched_backup_"+name)
 }
 
-// serviceCommands are the command lines of the backup's systemd unit and of its objects for Kubernetes.
-func serviceCommands(t *testing.T) (unit, deployment, job []string) {
+// serviceCommands are the command lines of the backup's objects for Kubernetes.
+func serviceCommands(t *testing.T) (deployment, job []string) {
 	t.Helper()
-	folder := filepath.Join("..", "..", "packaging", "backup")
-	text, err := os.ReadFile(filepath.Join(folder, "etched-backup.service"))
-	require.NoError(t, err)
-	_, line, _ := strings.Cut(string(text), "\nExecStart=")
-	line, _, _ = strings.Cut(line, "\n")
-	text, err = os.ReadFile(filepath.Join(folder, "kubernetes.yaml"))
+	text, err := os.ReadFile(filepath.Join("..", "..", "packaging", "backup", "kubernetes.yaml"))
 	require.NoError(t, err)
 	type pod struct {
 		Spec struct{ Containers []struct{ Command []string } }
@@ -299,7 +294,7 @@ func serviceCommands(t *testing.T) (unit, deployment, job []string) {
 	for i, document := range strings.Split(string(text), "\n---\n") {
 		require.NoError(t, yaml.Unmarshal([]byte(document), &objects[i]))
 	}
-	return strings.Fields(line), objects[0].Spec.Template.Spec.Containers[0].Command,
+	return objects[0].Spec.Template.Spec.Containers[0].Command,
 		objects[1].Spec.JobTemplate.Spec.Template.Spec.Containers[0].Command
 }
 
@@ -308,17 +303,18 @@ func TestABackupRunsWithTheCommandsOfItsServices(t *testing.T) {
 	harness.NeedsEtched(t)
 	from, b := sourceOf(t, harness.Etched), inFolder(t)
 	b.env = []string{"ETCDCTL_ENDPOINTS=" + from.Server.URL()}
-	unit, deployment, job := serviceCommands(t)
+	deployment, job := serviceCommands(t)
 	command := func(words []string) *exec.Cmd {
-		places := strings.NewReplacer("${BACKUP_PLACE}", b.place, "s3://bucket/prefix", b.place, "http://etched:2379", from.Server.URL(),
-			"http://127.0.0.1:2390", "http://"+harness.FreePort(t), "http://0.0.0.0:2390", "http://"+harness.FreePort(t))
+		places := strings.NewReplacer("s3://bucket/prefix", b.place, "http://etched:2379", from.Server.URL(),
+			"http://0.0.0.0:2390", "http://"+harness.FreePort(t))
 		line := places.Replace(strings.Join(words[2:], " "))
 		require.Equal(t, []string{"etchedutl", "backup"}, words[:2])
 		require.NotContains(t, line, "://bucket")
 		return b.command(strings.Fields(line)...)
 	}
-	for _, words := range [][]string{unit, deployment} {
-		running := follow(t, command(words))
+	unit := backupUnitCommand(t, "BACKUP_PLACE="+b.place, "BACKUP_METRICS_ADDR=http://"+harness.FreePort(t), b.env[0])
+	for _, service := range []*exec.Cmd{unit, command(deployment)} {
+		running := follow(t, service)
 		running.says("backing up cluster", 1)
 		b.reaches(t, from)
 		stop(t, running)

@@ -8,6 +8,7 @@ from common import PROGRAMS, Stage, Tar, read, version
 # Files of the repository, and what they are called in the archive.
 FILES = {
     "LICENSE": "LICENSE",
+    "packaging/backup/etched-backup.service": "etched-backup.service",
     "packaging/etched.env": "etched.env",
     "packaging/etched.service": "etched.service",
     "packaging/local-cluster": "local-cluster",

@@ -26,7 +26,7 @@ from containerfile import compare
 from emulated import emulated
 from layouts import LAYOUTS
 from replay import ETCD, replay_all
-from service import check_contents, check_move, check_package, check_removed_member, check_restarts
+from service import check_backup, check_contents, check_move, check_package, check_removed_member, check_restarts
 from systems import SYSTEMS, WAYS, Installation, system_for
 
 CLIENT = os.path.join(ROOT, "target", "compat", "etcd", "etcdctl")
@@ -154,7 +154,7 @@ def use(installed: Installation) -> float:
     until("the value after a restart", lambda: "blue" in ctl("get", "color"))
     if installed.inside:
         check_contents(installed)
-        for check in (check_restarts, check_package, check_removed_member):
+        for check in (check_restarts, check_package, check_backup, check_removed_member):
             check(installed, ctl, until)
     installed.stop()
 

@@ -17,10 +17,10 @@ CONTENTS = ("man/man1/{}.1*", "bash-completion/completions/{}", "zsh/*/_{}", "fi
 START_LIMIT = 5
 
 
-def shown(installed: Installation, name: str) -> str:
-    """A property of the unit."""
+def shown(installed: Installation, name: str, unit: str = "etched") -> str:
+    """A property of a unit."""
     assert installed.inside
-    return installed.inside("systemctl", "show", "--value", f"--property={name}", "etched")
+    return installed.inside("systemctl", "show", "--value", f"--property={name}", unit)
 
 
 def has_ended(installed: Installation) -> bool:
@@ -77,6 +77,27 @@ def check_package(installed: Installation, ctl: Callable[..., str], until: Calla
     assert has_ended(installed), "the installation has started the server"
     installed.start()
     until("the value after a new installation", lambda: "blue" in ctl("get", "color"))
+
+
+def check_backup(installed: Installation, ctl: Callable[..., str], until: Callable[..., None]) -> None:
+    """The backup's unit needs only its environment file. An upgrade restarts it, and a removal stops it."""
+    inside, unit, place = installed.inside, "etched-backup", "/var/lib/etched-backup/store"
+    assert inside
+    assert shown(installed, "UnitFileState", unit) == "disabled", "the package has no backup unit, or has enabled it"
+    with open(installed.data.removesuffix(DATA) + "etc/etched-backup.env", "w", encoding="utf-8") as file:
+        file.write(f"BACKUP_PLACE={place}\nBACKUP_FLAGS=--piece-interval 2s\n")
+    inside("systemctl", "enable", "--now", unit)
+    ctl("put", "shape", "round")
+    until("a write in the backup", lambda: "round" in inside("etchedutl", "backup", "history", "--from", place, "shape"))
+
+    before = shown(installed, "MainPID", unit)
+    installed.upgrade()
+    until("a restart of the backup after the upgrade", lambda: shown(installed, "MainPID", unit) not in ("0", before))
+    installed.remove()
+    assert shown(installed, "MainPID", unit) == "0", "the backup still runs after the removal"
+    installed.install()
+    installed.start()
+    until("a server after a new installation", lambda: "round" in ctl("get", "shape"))
 
 
 def check_removed_member(installed: Installation, ctl: Callable[..., str], until: Callable[..., None]) -> None:

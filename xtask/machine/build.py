@@ -49,7 +49,7 @@ def dist_artifact(artifact: str, pattern: str, name: str) -> Path:
         newest = max((ROOT / "target" / "dist").glob(f"*/{pattern}"), key=os.path.getmtime)
         shutil.copy(newest, directory / name)
 
-    sources = run("git", "ls-files", "packaging/dist", "packaging/debian", "packaging/etched.*", "crates/etched/Cargo.toml")
+    sources = run("git", "ls-files", "packaging/dist", "packaging/debian", "packaging/backup", "packaging/etched.*", "crates/etched/Cargo.toml")
     return cached(artifact, make, *PROGRAMS, *(ROOT / source for source in sources.split())) / name
 
 
