@@ -1,6 +1,6 @@
 package kube
 
-// The recipes in TESTING.md for tools that start etcd themselves. The tools are imitated, because compiling them takes
+// The recipes in CLIENTS.md for tools that start etcd themselves. The tools are imitated, because compiling them takes
 // minutes: the flags and the checks are those of controller-runtime's package internal/testing. The benchmark in
 // load_envtest_test.go follows the recipe with the real envtest.
 
@@ -18,11 +18,11 @@ import (
 	"etched.local/compat-tests/support/harness"
 )
 
-// followRecipe runs the first commands below a heading of TESTING.md in a shell whose PATH has etched and real etcd.
+// followRecipe runs the first commands below a heading of CLIENTS.md in a shell whose PATH has etched and real etcd.
 // `go test` is replaced by `launcher`, which prints the program that it would start. The shell must still find etcd.
 func followRecipe(t *testing.T, heading, launcher string) string {
 	t.Helper()
-	_, section, _ := strings.Cut(string(need(os.ReadFile("../../docs/TESTING.md"))), "\n## "+heading+"\n")
+	_, section, _ := strings.Cut(string(need(os.ReadFile("../../docs/CLIENTS.md"))), "\n### "+heading+"\n")
 	recipe := regexp.MustCompile(`(?m)(^    .*\n)+`).FindString(section)
 	bin := t.TempDir()
 	for _, name := range []string{"etcd", "etched"} {

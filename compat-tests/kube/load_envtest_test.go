@@ -39,7 +39,7 @@ func buildEnvtestSuite(t *testing.T) envtestSuite {
 	return suite
 }
 
-// measure runs the tests once. The only change for etched is the variable that the recipe in TESTING.md sets.
+// measure runs the tests once. The only change for etched is the variable that the recipe in CLIENTS.md sets.
 func (s envtestSuite) measure(t *testing.T, store harness.Kind, results *waits) {
 	command := exec.Command(s.binary)
 	command.Dir = envtestModule

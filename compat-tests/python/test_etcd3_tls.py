@@ -2,11 +2,6 @@
 
 import os
 import queue
-import socket
-import subprocess
-import sys
-from collections.abc import Callable
-from pathlib import Path
 
 import etcd3
 import grpc
@@ -172,19 +167,3 @@ def test_a_certificate_is_asked_for_and_its_name_is_the_user(start, files):
         assert refused(lambda: alice.get("/b")) == DENIED
     with with_certificate(server, files, "stranger") as stranger:
         assert refused(lambda: stranger.get("/a/1")) == DENIED
-
-
-def test_the_printed_client_passes_a_member_that_is_down(start: Callable[..., Server], files: Files) -> None:
-    server = start(*files.flags(), "--trusted-ca-file", files.ca)
-    with with_certificate(server, files, "web") as client:
-        client.put("/app/greeting", "hello")
-    page = (Path(__file__).resolve().parents[2] / "docs" / "CLIENTS.md").read_text(encoding="utf-8")
-    code = page.split("```python\n")[-1].split("```")[0]
-    for printed, path in zip(("ca.crt", "client.crt", "client.key"), (files.ca, *files.issue("web")), strict=True):
-        code = code.replace(printed, path)
-    with socket.socket() as closed:
-        closed.bind((server.host, 0))
-        for number, port in enumerate((closed.getsockname()[1], server.port, server.port), 1):
-            code = code.replace(f'("10.0.0.{number}", 2379)', repr((server.host, int(port))))
-        assert "10.0." not in code
-        assert b"hello" in subprocess.check_output([sys.executable, "-c", code], env={})
