@@ -25,7 +25,8 @@ func procedures(t *testing.T) map[string][]string {
 		text := manualPage(t, name)
 		if name == "CLIENTS" {
 			// The tests in Python run its other sections.
-			text = text[strings.LastIndex(text, "\n## "):]
+			_, text, _ = strings.Cut(text, "\n## ")
+			text, _, _ = strings.Cut("## "+text, "\n## ")
 		}
 		for _, match := range regexp.MustCompile("(?ms)^#+ (.*?)$|^```sh\n(.*?)^```").FindAllStringSubmatch(text, -1) {
 			if match[1] != "" {
@@ -528,7 +529,7 @@ func TestDocumentedSingleServerProceduresWork(t *testing.T) {
 	t.Parallel()
 	WithNames(t, func(*Names) {
 		runAdminScript(t, Etched, `
-cat @{Without the folder} @{Without the folder 2} >restore
+cat @{Restore without manage.sh} @{Restore without manage.sh 2} >restore
 ssh store sh -e <<'END'
 . @{A single server}
 etcdctl auth status | grep 'Status: true'

@@ -16,7 +16,7 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-// missingLogFields are the fields that only etcd logs, by the start of the message. docs/COMPAT.md lists them.
+// missingLogFields are the fields that only etcd logs, by the start of the message. docs/compat.tsv lists them.
 var missingLogFields = map[string][]string{
 	"finished scheduled compaction":       {"hash"},
 	"request stats":                       {"start time"},

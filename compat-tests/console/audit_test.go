@@ -204,7 +204,7 @@ func TestDocumentedAuditQueryFindsWhoDeletedKey(t *testing.T) {
 		member.Stop(t)
 	}
 	tool(t, "jq")
-	manual := must(os.ReadFile(filepath.Join("..", "..", "docs", "AUDIT.md")))
+	manual := must(os.ReadFile(filepath.Join("..", "..", "docs", "MONITORING.md")))
 	command := exec.CommandContext(ctx, "sh", "-c", string(regexp.MustCompile(`jq .*`).Find(manual))+" > found")
 	command.Dir = folder
 	must(command.Output())

@@ -8,8 +8,8 @@
 //!                                          the document is up to date
 //! ```
 //! Each row gives the state of an etcd feature in etched and the tests that cover it. The document omits rows whose
-//! state is a plain `yes` or `as in etcd`. To change a row, edit `docs/compat.tsv` and run the command. The text
-//! outside the markers is not generated.
+//! state is a plain `yes` or `as in etcd`, flags without effect, and the table `rare`. To change a row, edit
+//! `docs/compat.tsv` and run the command. The text outside the markers is not generated.
 
 mod evidence;
 mod known;
@@ -143,6 +143,13 @@ mod tests {
         let data = "[metrics] group | metrics | state | shown by\nG\ta, b\tno\t\n";
         let markdown = table::parse(data).unwrap()[0].markdown();
         assert_eq!(markdown, "| group | state |\n| --- | --- |\n| G | no |\n");
+    }
+
+    #[test]
+    fn rare_cases_and_flags_without_effect_are_omitted() {
+        let data = "[flags] group | flags | state | shown by\nG\ta\tno effect: unused\t\n\
+                    [rare] area | how etched differs | shown by\nTLS\tIt differs.\t\n";
+        assert_eq!(render("no markers", &table::parse(data).unwrap()).unwrap(), "no markers");
     }
 
     #[test]

@@ -60,14 +60,21 @@ impl Table {
         text
     }
 
+    /// Whether the document shows a row. It omits rare cases, and flags without effect, which `docs/FLAGS.md` marks.
+    fn is_shown(&self, row: &Row) -> bool {
+        let state = self.state(row);
+        match self.name.as_str() {
+            "rare" => false,
+            "flags" if state.starts_with("no effect") => false,
+            _ => !matches!(state, "yes" | "as in etcd"),
+        }
+    }
+
     /// The rows that differ from etcd or carry a note. Rows with the same group and state are merged.
     fn shown_rows(&self) -> Vec<Vec<String>> {
         let has_groups = self.columns.len() == 4 && self.columns[0] != "name";
         let mut shown: Vec<Vec<String>> = Vec::new();
-        for row in &self.rows {
-            if matches!(self.state(row), "yes" | "as in etcd") {
-                continue;
-            }
+        for row in self.rows.iter().filter(|row| self.is_shown(row)) {
             let cells = &row.cells;
             let same = |other: &&mut Vec<String>| {
                 has_groups && other[0] == cells[0] && other[2] == cells[2]

@@ -15,8 +15,8 @@ const INTRODUCTION: &str = "\
 # Flags
 
 This page lists every flag that `etched --help` shows, with its environment variable and its key in a configuration
-file. A dot in a key separates nested sections. [Settings](SETTINGS.md) explains how to configure the server, and lists
-the [variables that have no flag](SETTINGS.md#variables-without-a-flag).
+file. A dot in a key separates nested sections. [Operations](OPERATIONS.md#settings) explains how to configure the
+server, and lists the [variables that have no flag](OPERATIONS.md#variables-without-a-flag).
 ";
 
 #[test]

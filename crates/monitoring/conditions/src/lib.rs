@@ -118,7 +118,7 @@ conditions! {
     PrefixQuotasUnenforced = "prefix-quotas-unenforced", Warning, PASSES, "TEAMS.md#limit-a-prefix";
     SettingsDiffer = "settings-differ", Warning, PASSES, "CLUSTERS.md#settings-for-all-members";
     ClientLockout = "client-lockout", Warning, PASSES, "CERTIFICATES.md#clients-that-would-be-locked-out";
-    NoCompaction = "no-compaction", Warning, PASSES, "SETTINGS.md#compaction";
+    NoCompaction = "no-compaction", Warning, PASSES, "OPERATIONS.md#compaction";
     ClientFlood = "client-flood", Warning, PASSES, "STATUS.md#warnings";
     ClockDrift = "clock-drift", Warning, PASSES, "STATUS.md#warnings";
     OpenFilesLow = "open-files-low", Warning, PASSES, "STATUS.md#warnings";
@@ -144,8 +144,8 @@ conditions! {
     VersionsDiffer = "versions-differ", Note, PASSES, "STATUS.md#notes";
     DowngradeEnabled = "downgrade-enabled", Note, PASSES, "STATUS.md#notes";
     RequestsRefused = "requests-refused", Note, PASSES, "LIMITS.md";
-    WatchersBehind = "watchers-behind", Note, PASSES, "CONSOLE.md";
+    WatchersBehind = "watchers-behind", Note, PASSES, "TEAMS.md#find-who-does-what";
     FsyncDisabled = "fsync-disabled", Note, PASSES, "STATUS.md#notes";
     AuthDisabled = "auth-disabled", Note, PASSES, "CERTIFICATES.md#users";
-    DatabaseFragmented = "database-fragmented", Note, PASSES, "SETTINGS.md#automatic-maintenance";
+    DatabaseFragmented = "database-fragmented", Note, PASSES, "OPERATIONS.md#automatic-maintenance";
 }
