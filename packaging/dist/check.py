@@ -26,7 +26,14 @@ from containerfile import compare
 from emulated import emulated
 from layouts import LAYOUTS
 from replay import ETCD, replay_all
-from service import check_backup, check_contents, check_move, check_package, check_removed_member, check_restarts
+from service import (
+    check_backup,
+    check_contents,
+    check_move,
+    check_package,
+    check_removed_member,
+    check_restarts,
+)
 from systems import SYSTEMS, WAYS, Installation, system_for
 
 CLIENT = os.path.join(ROOT, "target", "compat", "etcd", "etcdctl")
