@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	. "etched.local/compat-tests/support/harness"
 	"etched.local/compat-tests/support/process"
@@ -22,9 +23,9 @@ import (
 // tutorialStep is a command of the tutorial, with the output that the page shows for it.
 type tutorialStep struct{ command, output string }
 
-func tutorialSteps(t *testing.T) (steps []tutorialStep) {
+func tutorialSteps(t *testing.T, page string) (steps []tutorialStep) {
 	t.Helper()
-	for _, block := range regexp.MustCompile("(?ms)^```console\n(.*?)^```").FindAllStringSubmatch(manualPage(t, "TUTORIAL"), -1) {
+	for _, block := range regexp.MustCompile("(?ms)^```console\n(.*?)^```").FindAllStringSubmatch(manualPage(t, page), -1) {
 		for _, text := range regexp.MustCompile(`(?m)^\$ `).Split(block[1], -1)[1:] {
 			command, output, _ := strings.Cut(text, "\n")
 			steps = append(steps, tutorialStep{command, output})
@@ -107,7 +108,7 @@ func TestTutorialCommandsWork(t *testing.T) {
 	t.Parallel()
 	WithNames(t, func(*Names) {
 		run := startTutorialShell(t)
-		for _, step := range tutorialSteps(t) {
+		for _, step := range tutorialSteps(t, "TUTORIAL") {
 			want := stableOutput(step.output)
 			output := run(step.command)
 			deadline := time.Now().Add(30 * time.Second)
@@ -118,4 +119,21 @@ func TestTutorialCommandsWork(t *testing.T) {
 			require.Equal(t, want, stableOutput(output), "$ %s\n%s", step.command, output)
 		}
 	})
+}
+
+func TestReadmeWritesAKeyWithCurl(t *testing.T) {
+	Needs(t, "curl")
+	NeedsEtched(t)
+	t.Parallel()
+	server, steps := Start(t, Etched), tutorialSteps(t, "../README")
+	require.Len(t, steps, 1)
+	require.Contains(t, steps[0].command, "http://localhost:2379")
+	curl := exec.Command("sh", "-c", strings.Replace(steps[0].command, "http://localhost:2379", server.URL(), 1))
+	curl.Env = []string{"PATH=" + os.Getenv("PATH")}
+	output, err := curl.Output()
+	require.NoError(t, err)
+	// The IDs depend on the ports.
+	ids := regexp.MustCompile(`_id":"\d+`)
+	require.JSONEq(t, ids.ReplaceAllString(steps[0].output, `_id":"`), ids.ReplaceAllString(string(output), `_id":"`))
+	get(t, NewClient(t, clientv3.Config{Endpoints: []string{server.URL()}}), "greeting", "hello")
 }
