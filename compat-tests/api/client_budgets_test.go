@@ -3,8 +3,11 @@ package api
 // Each budget refuses an excess by name, serves other clients meanwhile, and recovers.
 
 import (
+	"bufio"
 	"context"
+	"encoding/base64"
 	"fmt"
+	"net/http"
 	"slices"
 	"strings"
 	"sync"
@@ -197,6 +200,97 @@ func TestConnectionFullOfUsedWatchStreamsStillWritesAndRenews(t *testing.T) {
 	event, err := streams[0].Recv()
 	require.NoError(t, err)
 	require.Len(t, event.Events, 1)
+}
+
+// holdWatchers creates watchers with the key, and keeps them until `end` is called.
+type holdWatchers func(t *testing.T, server *Server, key []byte, count int) (end func())
+
+func jsonCreateRequest(key []byte) string {
+	return fmt.Sprintf(`{"create_request":{"key":%q}}`, base64.StdEncoding.EncodeToString(key))
+}
+
+// The request body ends, but the watchers continue.
+func holdJSONWatchers(t *testing.T, server *Server, key []byte, count int) func() {
+	body := strings.NewReader(strings.Repeat(jsonCreateRequest(key), count))
+	response, err := http.Post(server.URL()+"/v3/watch", "application/json", body)
+	require.NoError(t, err)
+	lines := bufio.NewReader(response.Body)
+	for range count {
+		line, err := lines.ReadString('\n')
+		require.NoError(t, err)
+		require.NotContains(t, line, "canceled")
+	}
+	return func() { response.Body.Close() }
+}
+
+func holdWebSocketWatchers(t *testing.T, server *Server, key []byte, count int) func() {
+	socket, _, err := websocket.DefaultDialer.Dial("ws://"+server.Client+"/v3/watch", nil)
+	require.NoError(t, err)
+	for range count {
+		require.NoError(t, socket.WriteMessage(websocket.TextMessage, []byte(jsonCreateRequest(key))))
+		_, message, err := socket.ReadMessage()
+		require.NoError(t, err)
+		require.NotContains(t, string(message), "canceled")
+	}
+	return func() { socket.Close() }
+}
+
+// The watchers are canceled, and their stream stays open.
+func holdGRPCWatchers(t *testing.T, server *Server, key []byte, count int) func() {
+	stream, err := pb.NewWatchClient(server.Dial(t)).Watch(t.Context())
+	require.NoError(t, err)
+	for range count {
+		require.Empty(t, createWatcher(t, stream, key))
+	}
+	return func() {
+		for id := range int64(count) {
+			cancel := &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: id}}
+			require.NoError(t, stream.Send(&pb.WatchRequest{RequestUnion: cancel}))
+		}
+	}
+}
+
+// createWatcher returns the reason for a refusal, or the empty string.
+func createWatcher(t *testing.T, stream pb.Watch_WatchClient, key []byte) string {
+	require.NoError(t, stream.Send(CreateRequest(&pb.WatchCreateRequest{Key: key})))
+	response, err := stream.Recv()
+	require.NoError(t, err)
+	return response.CancelReason
+}
+
+// The two budgets add up to more than the memory limit.
+func TestWatchersAlsoCountAgainstTheBudgetForConnections(t *testing.T) {
+	for name, hold := range map[string]holdWatchers{"json": holdJSONWatchers, "websocket": holdWebSocketWatchers, "grpc": holdGRPCWatchers} {
+		t.Run(name, func(t *testing.T) {
+			// Watchers may take 20 MiB. A busy connection is refused calls once 24 MiB of the other budget are in use.
+			server, _ := startWithMemoryLimitBy(t, InMockCgroup(t, 40<<20), 0)
+			key := make([]byte, 64<<10)
+			end := hold(t, server, key, 15<<20/len(key))
+
+			client := pb.NewWatchClient(server.Dial(t))
+			var streams []pb.Watch_WatchClient
+			for {
+				stream, err := client.Watch(t.Context())
+				require.NoError(t, err)
+				// Recv reports the error.
+				_ = stream.Send(CreateRequest(WatchKey("key")))
+				created, err := stream.Recv()
+				if err != nil {
+					requireExhausted(t, err, overConnectionBudget)
+					break
+				}
+				require.Empty(t, created.CancelReason, "an admitted stream has room for an ordinary watcher")
+				streams = append(streams, stream)
+			}
+			const streamBytes = 8 << 10
+			require.InEpsilon(t, (24-15)<<20/streamBytes, len(streams), 0.25)
+			require.Contains(t, createWatcher(t, streams[0], key), overConnectionBudget)
+
+			end()
+			Eventually(t, "the ended watchers make room", func() bool { return createWatcher(t, streams[0], key) == "" })
+			require.NotContains(t, server.Log(), "closed client connections")
+		})
+	}
 }
 
 func TestHeartbeatsOfAWebSocketDoNotUseUpTheBudget(t *testing.T) {

@@ -340,13 +340,11 @@ impl Account {
     /// # Errors
     /// The call must be refused.
     pub fn admit(&self, span: Span, bytes: usize) -> Result<Charge, OverBudget> {
-        if let Some(state) = self.0.as_ref().filter(|state| !state.admits(span, bytes)) {
-            return Err(OverBudget(state.budget.bytes));
-        }
+        self.check(span, bytes)?;
         Ok(self.charge(Kind::Call(span), bytes))
     }
 
-    /// Returns an empty charge for a queue that an admitted stream keeps until it ends.
+    /// Returns an empty charge for a queue or for watchers, which an admitted stream keeps until it ends.
     pub fn queue(&self) -> Charge {
         self.charge(Kind::Call(Span::Lasting), 0)
     }
@@ -367,6 +365,13 @@ impl Account {
         match &self.0 {
             Some(state) => state.on_close.notified().await,
             None => std::future::pending().await,
+        }
+    }
+
+    fn check(&self, span: Span, bytes: usize) -> Result<(), OverBudget> {
+        match &self.0 {
+            Some(state) if !state.admits(span, bytes) => Err(OverBudget(state.budget.bytes)),
+            _ => Ok(()),
         }
     }
 
@@ -416,6 +421,18 @@ impl Charge {
                 }
             }
         });
+    }
+
+    /// Resizes the charge for memory that a lasting call is about to use.
+    ///
+    /// # Errors
+    /// A new call would be refused the additional bytes. The charge then keeps its size.
+    pub fn try_resize(&mut self, bytes: usize) -> Result<(), OverBudget> {
+        if bytes > self.bytes {
+            self.account.check(Span::Lasting, bytes - self.bytes)?;
+        }
+        self.resize(bytes);
+        Ok(())
     }
 
     /// Resizes the charge for a buffer that never shrinks.

@@ -7,7 +7,7 @@ use super::index::Span;
 
 /// Memory of a watcher without its keys: its slot, and its entries in its stream and in the index. Among a million,
 /// each takes 430 to 510 bytes.
-const WATCHER_BYTES: usize = 512;
+pub const WATCHER_BYTES: usize = 512;
 /// A stream must leave its own bytes divided by this value free.
 const HEADROOM_DIVISOR: usize = 4;
 

@@ -46,6 +46,7 @@ mod spill_buffer;
 mod tests;
 mod watcher;
 
+pub use budget::WATCHER_BYTES;
 pub use guard::{Access, PermissionCheck};
 pub use history::{EventStore, KeyIndex};
 pub use hub::{

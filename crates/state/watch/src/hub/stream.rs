@@ -103,6 +103,11 @@ impl Stream {
         backlog
     }
 
+    /// The memory of the stream's watchers, as their budget counts it.
+    pub fn watcher_bytes(&self) -> usize {
+        self.hub.lock().streams.get(self.id).expect("an open stream is in the hub").watcher_bytes
+    }
+
     /// The watchers that are not in sync, or that have events in an overflowing outbox.
     pub fn lagging_watchers(&self) -> Vec<Lag> {
         let overflows = self.outbox.lagging_revision().is_some();

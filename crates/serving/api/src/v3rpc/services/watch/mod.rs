@@ -9,6 +9,7 @@
 //! Python's etcd3 client notices a cancellation only if the response has a compact revision. For that client, a compact
 //! revision is therefore also set when the hub cancels a watcher for lack of permission.
 
+mod charge;
 mod chunks;
 mod compacted;
 mod progress;
@@ -37,6 +38,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Sleep;
 use tonic::Status;
 
+use super::watch::charge::WatcherCharge;
 use super::watch::chunks::Chunks;
 use super::watch::compacted::CompactedTimer;
 use super::watch::progress::ProgressWindow;
@@ -84,15 +86,10 @@ pub(crate) fn watch(
     let audit = call.guard.on_watch_stream(&stream);
     let request_stream = Arc::clone(&stream);
     let window = ProgressWindow::new(&frontend, ordered_progress.is_some());
-    let requests = handle_requests(
-        Arc::clone(&frontend),
-        call.context,
-        credentials,
-        reader,
-        request_stream,
-        audit,
-        window,
-    );
+    let requester = Requester { context: call.context, credentials, audit };
+    let charge = WatcherCharge::new(&call.connection.account);
+    let requests =
+        handle_requests(Arc::clone(&frontend), requester, reader, request_stream, window, charge);
     let ticker = tick(Arc::clone(&frontend), Arc::clone(&stream));
     let encoding = call.encoding;
     let deadline = call.deadline;
@@ -102,7 +99,7 @@ pub(crate) fn watch(
         stream,
         requests: spans::spawn_local(requests),
         ticker: tokio::task::spawn_local(ticker),
-        requests_ended: false,
+        final_charge: None,
         ignores_cancellations,
         chunks: Chunks::default(),
         spillable: None,
@@ -117,24 +114,37 @@ pub(crate) fn watch(
     response
 }
 
-/// Handles the client's requests. The response stream stays open after the client has half-closed the stream.
-async fn handle_requests(
-    frontend: Arc<Frontend>,
+/// The client that sends the requests of a stream.
+struct Requester {
     context: CallContext,
     credentials: Credentials,
+    audit: crate::v3rpc::call::call_guard::WatchAudit,
+}
+
+/// Handles the client's requests. The watchers continue after the client has half-closed the stream, so this returns
+/// their charge.
+async fn handle_requests(
+    frontend: Arc<Frontend>,
+    requester: Requester,
     mut reader: MessageReader,
     stream: Arc<Stream>,
-    audit: crate::v3rpc::call::call_guard::WatchAudit,
     mut window: ProgressWindow,
-) -> Result<(), Status> {
+    mut charge: WatcherCharge,
+) -> Result<WatcherCharge, Status> {
+    let Requester { context, credentials, audit } = &requester;
     let mut has_caught_up = false;
     let mut compacted = CompactedTimer::new(&stream);
-    while let Some(body) = intake::next(&frontend, context, &mut reader).await? {
+    while let Some(body) = intake::next(&frontend, *context, &mut reader).await? {
         frontend.record_received(Method::Watch, body.len());
         frontend.activity.windows.received(&audit.party, body.len());
         let request: pb::WatchRequest = decode_streamed(Method::Watch, body)?;
         poll_fn(|cx| stream.poll_capacity(cx)).await;
         match request.request_union {
+            Some(RequestUnion::CreateRequest(create))
+                if let Err(refusal) = charge.admit(&stream, &create) =>
+            {
+                stream.refuse(&refusal.to_string());
+            }
             Some(RequestUnion::CreateRequest(create)) => {
                 // Catch up only for an explicit start revision. A watch that starts at the current revision must not
                 // wait, because it would miss the events that occur during the wait.
@@ -148,7 +158,7 @@ async fn handle_requests(
                     let revision = api.member.reader.current_revision();
                     match api.member.authorizer.create_watch(
                         &stream,
-                        &credentials,
+                        credentials,
                         revision,
                         &create,
                     ) {
@@ -161,7 +171,7 @@ async fn handle_requests(
                     // The error response is already queued on the stream.
                     Ok(Err(_)) => {}
                     Err(error) => {
-                        audit.log_refusal(&api.member, &credentials, create, error);
+                        audit.log_refusal(&api.member, credentials, create, error);
                         stream.refuse(&watch_refusal(error));
                     }
                 }
@@ -174,8 +184,9 @@ async fn handle_requests(
             Some(RequestUnion::ProgressRequest(_)) => window.on_request(&frontend, &stream),
             None => {}
         }
+        charge.settle(&stream);
     }
-    Ok(())
+    Ok(charge)
 }
 
 /// Waits for a read index if there is a quorum. Timeouts are retried, so a lagging member delays events but never fails
@@ -209,9 +220,10 @@ const fn is_denial(reply: &RawWatchResponse) -> bool {
 struct WatchResponses {
     frontend: Arc<Frontend>,
     stream: Arc<Stream>,
-    requests: JoinHandle<Result<(), Status>>,
+    requests: JoinHandle<Result<WatcherCharge, Status>>,
     ticker: JoinHandle<()>,
-    requests_ended: bool,
+    /// Set once the requests have ended.
+    final_charge: Option<WatcherCharge>,
     ignores_cancellations: bool,
     chunks: Chunks,
     /// A response that is sent after `chunks`, and whose events may be spilled to disk. Boxed to keep an idle stream
@@ -294,13 +306,13 @@ impl ChunkSource for WatchResponses {
 
 impl WatchResponses {
     fn poll_requests(&mut self, cx: &mut Context<'_>) -> Option<Status> {
-        if self.requests_ended {
+        if self.final_charge.is_some() {
             return None;
         }
         match Pin::new(&mut self.requests).poll(cx) {
             Poll::Pending => None,
-            Poll::Ready(Ok(Ok(()))) => {
-                self.requests_ended = true;
+            Poll::Ready(Ok(Ok(charge))) => {
+                self.final_charge = Some(charge);
                 None
             }
             Poll::Ready(Ok(Err(status))) => Some(status),
