@@ -5,8 +5,10 @@ import (
 	"crypto/rand"
 	"encoding/base64"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
+	"math"
 	"net/http"
 	"strings"
 	"testing"
@@ -105,23 +107,37 @@ func TestStalledJSONWatchersHoldNoCopiesOfALargeResponse(t *testing.T) {
 	}
 }
 
+// skipLine reads a line without keeping it, so that the test's garbage collector does not delay its own reads.
+func skipLine(lines *bufio.Reader) error {
+	for {
+		if _, err := lines.ReadSlice('\n'); !errors.Is(err, bufio.ErrBufferFull) {
+			return err
+		}
+	}
+}
+
 //test:timed
 func TestEncodingLargeEventsDoesNotDelayOtherClients(t *testing.T) {
 	NeedsEtched(t)
+	t.Run("2MB-mixed", func(t *testing.T) { requireFastReadsBesideEvents(t, 100, 6, 6) })
+	if GateOrAll(false, true) {
+		t.Run("30MB-json", func(t *testing.T) { requireFastReadsBesideEvents(t, 1500, 12, 0) })
+		t.Run("30MB-gzip", func(t *testing.T) { requireFastReadsBesideEvents(t, 1500, 0, 12) })
+	}
+}
+
+// requireFastReadsBesideEvents deletes `keys` values of 20 kB, and reads until all streams have received the events.
+func requireFastReadsBesideEvents(t *testing.T, keys, jsonStreams, gzipStreams int) {
 	server := StartIn(t, Etched, []string{"GOMAXPROCS=2"})
 	kv := pb.NewKVClient(server.Dial(t))
-	const keys, streams = 100, 6
 	putLargeKeys(t, kv, keys, 20_000)
-	received := make(chan error, 2*streams)
-	for _, watcher := range jsonWatchers(t, server, streams) {
-		go func() {
-			_, err := watcher.ReadString('\n')
-			received <- err
-		}()
+	received := make(chan error, jsonStreams+gzipStreams)
+	for _, watcher := range jsonWatchers(t, server, jsonStreams) {
+		go func() { received <- skipLine(watcher) }()
 	}
 	watch := pb.NewWatchClient(server.Dial(t))
-	for range streams {
-		stream, err := watch.Watch(t.Context(), grpc.UseCompressor(grpcgzip.Name))
+	for range gzipStreams {
+		stream, err := watch.Watch(t.Context(), grpc.UseCompressor(grpcgzip.Name), grpc.MaxCallRecvMsgSize(math.MaxInt32))
 		require.NoError(t, err)
 		require.NoError(t, stream.Send(CreateRequest(&pb.WatchCreateRequest{Key: []byte("k"), RangeEnd: []byte("l"), PrevKv: true})))
 		_, err = stream.Recv()
@@ -144,9 +160,11 @@ func TestEncodingLargeEventsDoesNotDelayOtherClients(t *testing.T) {
 		slowest = max(slowest, time.Since(asked))
 		require.Less(t, time.Since(began), 4*Deadline)
 	}
+	total := time.Since(began)
 	for range cap(received) {
 		require.NoError(t, <-received)
 	}
+	t.Logf("the events took %v, and the slowest call %v", total, slowest)
 	// The bound is relative, because a debug build encodes ten times more slowly.
-	require.Less(t, slowest, max(100*time.Millisecond, time.Since(began)/10))
+	require.Less(t, slowest, max(100*time.Millisecond, total/10))
 }
