@@ -67,8 +67,8 @@ impl Encoder {
         self.rest.extend_from_slice(wire);
         let rest = std::mem::take(&mut self.rest);
         let left = self.write(&rest, out)?.len();
-        self.rest = rest;
-        self.rest.drain(..self.rest.len() - left);
+        // A byte or two of a base64 group must not keep a buffer of the size of `wire`.
+        self.rest = if left < rest.len() { rest[rest.len() - left..].to_vec() } else { rest };
         Ok(())
     }
 
@@ -347,4 +347,24 @@ pub fn push_string(text: &str, escape: Escape, out: &mut Vec<u8>) {
         out.extend_from_slice(&[b'\\', short]);
     }
     out.push(b'"');
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+    use crate::mvccpb::KeyValue;
+
+    #[test]
+    fn encoder_keeps_only_an_incomplete_group_between_the_parts_of_a_value() {
+        let wire = KeyValue { value: vec![0; 1 << 20].into(), ..Default::default() };
+        let id = Schema::get().find("mvccpb.KeyValue").unwrap();
+        let mut encoder = Encoder::new(id, Escape::Plain);
+        for part in wire.encode_to_vec().chunks(64 << 10) {
+            encoder.push(part, &mut Vec::new()).unwrap();
+            assert!(encoder.rest.capacity() < 100, "{} bytes", encoder.rest.capacity());
+        }
+        encoder.finish(&mut Vec::new()).unwrap();
+    }
 }
