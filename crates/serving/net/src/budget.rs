@@ -37,6 +37,8 @@ const LIGHT_BYTES: usize = 256 << 10;
 /// How often the bytes in a buffer count. A buffer that has grown may be half empty, and the clients that fill buffers
 /// also fill the budgets for large requests and responses.
 const BUFFER_WEIGHT: usize = 2;
+/// The memory of a frame in h2's queue, however small it is.
+const FRAME_BYTES: usize = 300;
 /// A connection is idle once it has had no call for this long.
 const IDLE_AFTER: Duration = Duration::from_secs(30);
 /// After a search has found too few leaked connections, calls are refused without another search for this long.
@@ -103,6 +105,7 @@ impl ConnectionBudget {
             calls: 0,
             lasting: 0,
             buffers: 0,
+            spare_frames: 0,
             last_call: Instant::now(),
             is_closed: false,
         };
@@ -237,6 +240,8 @@ struct Usage {
     /// The part of `calls` that lasting calls hold.
     lasting: usize,
     buffers: usize,
+    /// The empty slots in h2's queue of frames, which never shrinks.
+    spare_frames: usize,
     last_call: Instant,
     /// A closed account no longer counts, because its connection is about to be dropped.
     is_closed: bool,
@@ -244,7 +249,12 @@ struct Usage {
 
 impl Usage {
     const fn total(&self) -> usize {
-        self.fixed + self.calls + BUFFER_WEIGHT * self.buffers
+        self.fixed + self.calls + BUFFER_WEIGHT * self.buffers + self.spare_frames * FRAME_BYTES
+    }
+
+    /// The part of the total that is due to lasting calls.
+    const fn lasting_total(&self) -> usize {
+        self.lasting + self.spare_frames * FRAME_BYTES
     }
 }
 
@@ -298,7 +308,7 @@ impl AccountState {
         let budget = self.budget.bytes;
         let own = || {
             let usage = self.usage.lock();
-            let ignored = if span == Span::Brief { usage.lasting } else { 0 };
+            let ignored = if span == Span::Brief { usage.lasting_total() } else { 0 };
             usage.total() - ignored + bytes
         };
         let fits = || {
@@ -320,7 +330,10 @@ impl AccountState {
 
 impl Drop for AccountState {
     fn drop(&mut self) {
-        self.update(|usage| usage.fixed = 0);
+        self.update(|usage| {
+            usage.fixed = 0;
+            usage.spare_frames = 0;
+        });
         self.budget.accounts.lock().remove(&self.number);
     }
 }
@@ -393,6 +406,8 @@ enum Kind {
     Call(Span),
     #[default]
     Buffer,
+    /// A buffer that also takes a slot in h2's queue. Its size is fixed.
+    Frame,
 }
 
 /// Bytes that count for an account until this is dropped.
@@ -411,6 +426,11 @@ impl Charge {
         }
         self.account.update(|usage| match self.kind {
             Kind::Buffer => usage.buffers = usage.buffers + bytes - before,
+            Kind::Frame => {
+                usage.buffers = usage.buffers + bytes - before;
+                usage.spare_frames =
+                    usage.spare_frames.saturating_add_signed(if bytes == 0 { 1 } else { -1 });
+            }
             Kind::Call(span) => {
                 usage.calls = usage.calls + bytes - before;
                 if span == Span::Lasting {
@@ -462,6 +482,11 @@ impl Unsent {
     /// `overhead` is the memory that the library needs to queue the data.
     pub fn new(account: &Account, data: Bytes, overhead: usize) -> Self {
         Self { _charge: account.buffer(data.len() + overhead), data }
+    }
+
+    /// A frame of an HTTP/2 stream. Its slot in the library's queue counts until the connection ends.
+    pub(crate) fn frame(account: &Account, data: Bytes) -> Self {
+        Self { _charge: account.charge(Kind::Frame, data.len() + FRAME_BYTES), data }
     }
 }
 
@@ -523,6 +548,21 @@ mod tests {
         let brief: Vec<_> =
             std::iter::from_fn(|| account.admit(Span::Brief, 8 << 10).ok()).collect();
         assert_eq!(brief.len().div_ceil(128), 4, "mebibytes of brief calls");
+    }
+
+    #[test]
+    fn longest_queue_of_frames_counts_until_the_connection_ends() {
+        let budget = ConnectionBudget::new(64 * MIB);
+        let account = open(&budget, 1);
+        for count in [1000, 20_000, 10] {
+            let frame = || Unsent::frame(&account, Bytes::new());
+            drop(std::iter::repeat_with(frame).take(count).collect::<Vec<_>>());
+        }
+        assert_eq!(budget.used(), CONNECTION_BYTES + 20_000 * FRAME_BYTES);
+        let watches = fill(&account);
+        assert!(account.admit(Span::Brief, 8 << 10).is_ok());
+        drop((watches, account));
+        assert_eq!(budget.used(), 0);
     }
 
     #[test]

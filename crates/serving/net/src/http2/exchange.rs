@@ -24,8 +24,6 @@ use crate::grpc::{Body, Splitter};
 /// A stream queues at most twice this many frames in h2, and then waits until they are written. h2's own limit counts
 /// only the payload.
 const BATCH_FRAMES: u32 = 128;
-/// The memory of a queued frame, however small it is.
-const FRAME_BYTES: usize = 300;
 /// The memory that h2 keeps for an exchange that has ended, until the response is written.
 const ENDED_BYTES: usize = 2400;
 
@@ -315,7 +313,7 @@ impl MessageFrames {
                 self.written = Some(written);
                 sender
             });
-            let data = Unsent::new(account, data, FRAME_BYTES);
+            let data = Unsent::frame(account, data);
             stream.send_data(QueuedData { data, _written: sender }, false)?;
         }
     }
