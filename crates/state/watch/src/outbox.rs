@@ -458,7 +458,8 @@ impl Item {
             + match self {
                 Self::Events { events, .. } => events.built().iter().map(Bytes::len).sum(),
                 Self::Spillable(_, response) => response.1.remaining(),
-                Self::Control(..) | Self::Progress { .. } => 0,
+                Self::Control(_, head) => head.cancel_reason.len(),
+                Self::Progress { .. } => 0,
             }
     }
 

@@ -22,7 +22,8 @@ pub(super) struct Slab<T> {
 #[derive(Debug)]
 struct Slot<T> {
     generation: u32,
-    value: Option<T>,
+    /// Boxed, because slots are never freed. Other budgets could not use the memory of canceled watchers.
+    value: Option<Box<T>>,
 }
 
 impl<T> Slab<T> {
@@ -31,6 +32,7 @@ impl<T> Slab<T> {
     }
 
     pub(super) fn insert(&mut self, value: T) -> Id {
+        let value = Box::new(value);
         if let Some(slot) = self.free.pop() {
             let entry = &mut self.slots[slot as usize];
             entry.value = Some(value);
@@ -49,17 +51,17 @@ impl<T> Slab<T> {
         let value = entry.value.take()?;
         entry.generation = entry.generation.wrapping_add(1);
         self.free.push(id.slot);
-        Some(value)
+        Some(*value)
     }
 
     pub(super) fn get(&self, id: Id) -> Option<&T> {
         let entry = self.slots.get(id.slot as usize)?;
-        if entry.generation == id.generation { entry.value.as_ref() } else { None }
+        if entry.generation == id.generation { entry.value.as_deref() } else { None }
     }
 
     pub(super) fn get_mut(&mut self, id: Id) -> Option<&mut T> {
         let entry = self.slots.get_mut(id.slot as usize)?;
-        if entry.generation == id.generation { entry.value.as_mut() } else { None }
+        if entry.generation == id.generation { entry.value.as_deref_mut() } else { None }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -69,7 +71,7 @@ impl<T> Slab<T> {
     pub(super) fn iter(&self) -> impl Iterator<Item = (Id, &T)> {
         self.slots.iter().enumerate().filter_map(|(slot, entry)| {
             let id = Id { slot: slot as u32, generation: entry.generation };
-            entry.value.as_ref().map(|value| (id, value))
+            entry.value.as_deref().map(|value| (id, value))
         })
     }
 }

@@ -411,6 +411,13 @@ fn requests_wait_while_the_outbox_is_full() {
 }
 
 #[test]
+fn reason_of_a_refusal_counts_toward_the_outbox() {
+    let stream = Server::new().open_with(1000);
+    stream.refuse(&"x".repeat(1000));
+    assert!(stream.poll_capacity(&Context::from_waker(Waker::noop())).is_pending());
+}
+
+#[test]
 fn closing_hub_ends_streams_and_catch_up() {
     let server = Server::new();
     let stream = server.open();

@@ -12,6 +12,8 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 const EVENTS: u32 = 11;
 /// The typical size of a single-event reply, excluding the event itself.
 const EVENT_OVERHEAD: usize = 48;
+/// Capacity that an empty list of replies may keep. No budget counts it.
+const IDLE_REPLIES_MAX: usize = 16;
 
 /// Replies that are not encoded yet.
 #[derive(Default)]
@@ -81,6 +83,9 @@ impl Chunks {
             }
         }
         self.replies.drain(..started);
+        if self.replies.is_empty() && self.replies.capacity() > IDLE_REPLIES_MAX {
+            self.replies = Vec::new();
+        }
         if self.events.len() == 0 {
             self.events = IntoIter::default();
         }
