@@ -265,7 +265,8 @@ func TestWatchersAlsoCountAgainstTheBudgetForConnections(t *testing.T) {
 			// Watchers may take 20 MiB. A busy connection is refused calls once 24 MiB of the other budget are in use.
 			server, _ := startWithMemoryLimitBy(t, InMockCgroup(t, 40<<20), 0)
 			key := make([]byte, 64<<10)
-			end := hold(t, server, key, 15<<20/len(key))
+			// These count as 15 MiB there.
+			end := hold(t, server, key, 10<<20/len(key))
 
 			client := pb.NewWatchClient(server.Dial(t))
 			var streams []pb.Watch_WatchClient

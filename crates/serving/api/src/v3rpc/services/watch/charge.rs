@@ -28,11 +28,17 @@ impl WatcherCharge {
         create: &WatchCreateRequest,
     ) -> Result<(), OverBudget> {
         let added = WATCHER_BYTES + create.key.len() + create.range_end.len();
-        self.0.try_resize((stream.watcher_bytes() + added).saturating_sub(INCLUDED_BYTES))
+        self.0.try_resize(charge_for(stream.watcher_bytes() + added))
     }
 
     /// Returns the part of the charge that belongs to refused or canceled watchers.
     pub(super) fn settle(&mut self, stream: &Stream) {
-        self.0.resize(stream.watcher_bytes().saturating_sub(INCLUDED_BYTES));
+        self.0.resize(charge_for(stream.watcher_bytes()));
     }
+}
+
+/// Watchers count one and a half times. They consist of small allocations, so the watchers of a closed connection free
+/// few whole pages, and the buffers of other connections cannot reuse the rest.
+const fn charge_for(watcher_bytes: usize) -> usize {
+    watcher_bytes.saturating_sub(INCLUDED_BYTES) / 2 * 3
 }
