@@ -1,4 +1,4 @@
-# Prometheus alerting rules for etched and etcd clusters. For setup instructions, see docs/OPERATIONS.md#alerts.
+# Prometheus alerting rules for etched and etcd clusters. For setup instructions, see docs/MONITORING.md#alerts.
 #
 # severity: critical  The cluster is down or soon will be. Page someone.
 #           warning   Investigate during working hours.
@@ -104,7 +104,7 @@ groups:
           summary: Prometheus has no scrape targets for etcd or etched.
           description: >-
             Check the job's name and targets. Until the members are scraped, no alert fires when one of them stops.
-          runbook: docs/OPERATIONS.md#alerts
+          runbook: docs/MONITORING.md#alerts
 
       - alert: EtcdNoLeader
         expr: etcd_server_has_leader == 0
