@@ -15,7 +15,6 @@ import (
 	"os/signal"
 	"path/filepath"
 	"regexp"
-	"slices"
 	"syscall"
 	"time"
 
@@ -44,9 +43,8 @@ type run struct {
 	evictsCache bool
 	// snapshotTime is the time after which a download is given up.
 	snapshotTime time.Duration
-	// sustainedRate is the updates a second that the sustained phase offers. All runs share it, and the first one sets it
-	// if it is 0.
-	sustainedRate *float64
+	// sustainedRate is the updates a second that the sustained phase offers to each server.
+	sustainedRate float64
 }
 
 type benchmark struct {
@@ -85,7 +83,7 @@ func compare(args []string) error {
 	mapsCache := flags.Bool("map-cache", false, "map the cached pages of etched's file during the first list of cloud")
 	evictsCache := flags.Bool("cold-cache", false, "empty the page cache before the compaction, the snapshot and the defragmentation of cloud")
 	snapshotTime := flags.Duration("snapshot-time", time.Hour, "end the download of the snapshot after this time")
-	sustainedRate := flags.Float64("sustained-rate", 0, "the sustained updates a second of cloud; 0 for as many as the first server accepts")
+	sustainedRate := flags.Float64("sustained-rate", 3000, "the sustained updates a second that cloud offers to each server")
 	if len(args) == 0 || benchmarks[args[0]].measure == nil {
 		return errors.New("usage: machines cloud|largest [flags]")
 	}
@@ -93,8 +91,8 @@ func compare(args []string) error {
 	if err := flags.Parse(args[1:]); err != nil || flags.NArg() > 0 || !(*scale > 0 && *rate > 0) || *seconds == 0 {
 		return errors.New("only flags may follow the benchmark's name, and --scale, --rate and --seconds must be above 0")
 	}
-	if !(*sustainedRate >= 0) {
-		return errors.New("--sustained-rate must not be negative")
+	if !(*sustainedRate > 0) {
+		return errors.New("--sustained-rate must be above 0")
 	}
 	skipped, err := regexp.Compile(*skip)
 	if err != nil {
@@ -108,8 +106,7 @@ func compare(args []string) error {
 	defer stop()
 	results := &table{}
 	defer results.print()
-	// etcd runs first, because it sets the sustained rate.
-	for _, server := range slices.Backward(servers) {
+	for _, server := range servers {
 		if *programs[server] == "" {
 			continue
 		}
@@ -117,7 +114,7 @@ func compare(args []string) error {
 		if err := os.Mkdir(directory, 0o700); err != nil {
 			return err
 		}
-		runErr := selected.measure(&run{ctx, server, *programs[server], directory, *scale, *rate, time.Duration(*seconds) * time.Second, available, results, skipped, *mapsCache, *evictsCache, *snapshotTime, sustainedRate})
+		runErr := selected.measure(&run{ctx, server, *programs[server], directory, *scale, *rate, time.Duration(*seconds) * time.Second, available, results, skipped, *mapsCache, *evictsCache, *snapshotTime, *sustainedRate})
 		if runErr = errors.Join(runErr, os.RemoveAll(directory)); runErr != nil {
 			err = errors.Join(err, fmt.Errorf("%s: %w", server, runErr))
 		}

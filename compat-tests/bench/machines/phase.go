@@ -57,7 +57,8 @@ func inClosedLoop(clients int, call func() error) (stop func() outcomes) {
 	}
 }
 
-// atRate makes calls at a fixed rate. Each latency counts from the time at which the call was due.
+// atRate makes calls at a fixed rate. Each latency counts from the time at which the call was due. Calls that are
+// over a second late at the stop are not sent, and count with the time that they have waited until then.
 func atRate(perSecond float64, call func() error) (stop func() outcomes) {
 	var (
 		stopped atomic.Pointer[time.Time]
@@ -69,6 +70,12 @@ func atRate(perSecond float64, call func() error) (stop func() outcomes) {
 	calls.Go(func() {
 		for due := start; stopped.Load() == nil || !due.After(*stopped.Load()); due = due.Add(time.Duration(float64(time.Second) / perSecond)) {
 			time.Sleep(time.Until(due))
+			if end := stopped.Load(); end != nil && end.Sub(due) > time.Second {
+				mutex.Lock()
+				results.add(end.Sub(due), nil)
+				mutex.Unlock()
+				continue
+			}
 			permits <- struct{}{}
 			calls.Go(func() {
 				err := call()

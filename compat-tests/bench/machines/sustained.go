@@ -1,4 +1,4 @@
-// Shows whether compaction keeps up on the throttled disk, at the highest update rate that etcd sustains.
+// Shows whether compaction keeps up on the throttled disk, while both servers are offered the same rate of updates.
 
 package main
 
@@ -38,7 +38,7 @@ func sustainedUpdates(r *run, w workload, limits *throttle) (err error) {
 	)
 }
 
-// updateAndCompact offers updates at sustainedRate. If that is unknown, it finds the rate with a closed loop.
+// updateAndCompact offers updates at sustainedRate.
 func (m *member) updateAndCompact(w workload) error {
 	var acknowledged atomic.Int64
 	update := func() error {
@@ -48,14 +48,9 @@ func (m *member) updateAndCompact(w workload) error {
 		}
 		return err
 	}
-	var stop func() outcomes
-	start, offered := time.Now(), *m.sustainedRate
-	if offered > 0 {
-		m.record(sustained+": offered, 1/s", offered)
-		stop = atRate(offered, update)
-	} else {
-		stop = inClosedLoop(200, update)
-	}
+	m.record(sustained+": offered, 1/s", m.sustainedRate)
+	start, cpuBefore := time.Now(), m.cpuSeconds()
+	stop := atRate(m.sustainedRate, update)
 	ctx, cancel := context.WithCancel(m.ctx)
 	compactions := &compactor{ctx: ctx, kv: pb.NewKVClient(m.bulk)}
 	err := m.compactInRounds(compactions)
@@ -66,11 +61,9 @@ func (m *member) updateAndCompact(w workload) error {
 	if err != nil {
 		return err
 	}
-	if offered == 0 {
-		*m.sustainedRate = achieved
-	}
 	m.record(sustained+": achieved, 1/s", achieved)
 	m.record(sustained+": p99, ms", updates.p99Milliseconds())
+	m.record(sustained+": server CPU, s", m.cpuSeconds()-cpuBefore)
 	m.record(sustained+": longest compaction, s", compactions.longest.Seconds())
 	failures := slices.Concat(updates.failures, compactions.failures)
 	m.record(sustained+": failed calls", float64(len(failures)))
