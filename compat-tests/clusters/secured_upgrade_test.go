@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"testing"
@@ -144,6 +145,9 @@ func (u *securedUpgrade) roll(kind Kind) {
 		s.Stop(t)
 		// However fast the restart is, the member must catch up.
 		put(t, u.byPassword[next], "app/missed", s.Name())
+		if kind != Etched {
+			prepareDowngrade(t, s)
+		}
 		s.Kind = kind
 		s.Restart(t)
 		get(t, u.byPassword[s], "app/missed", s.Name())
@@ -285,4 +289,38 @@ func TestRollingUpgradeFromAnEarlierReleaseAndBackKeepsServingWithTLSAndUsers(t 
 	}
 	u.requireCompleteWatches()
 	sameHashes(t, u.Members, func(s *Server) *clientv3.Client { return u.root[s] })
+}
+
+// prepareDowngrade runs the step of UPGRADING.md that lets the last release open a stopped member's data.
+func prepareDowngrade(t *testing.T, s *Server) {
+	t.Helper()
+	RunTool(t, "etchedutl", "migrate", "--to", "etcd", "--in-place", "--data-dir", s.DataDir)
+}
+
+// ETCHED_OLD_BIN names the program of the last release.
+func TestSingleServerOfAnEarlierReleaseIsUpgradedAndDowngradedWithAllWrites(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	Needs(t, "$ETCHED_OLD_BIN")
+	const old = Kind("etched_old")
+	s := Start(t, old)
+	put(t, client(t, s), "before", "1")
+	require.Contains(t, RunTool(t, "etchedutl", "migrate", "--check", "--data-dir", s.DataDir), "store format 3")
+	s.Kill()
+	s.Kind = Etched
+	s.Restart(t)
+	put(t, client(t, s), "between", "2")
+	s.Kill()
+
+	database := filepath.Join(s.DataDir, "member", "snap", "db")
+	output, err := exec.CommandContext(soon(t), Binary(string(old)), "--data-dir", s.DataDir,
+		"--listen-client-urls", s.URL(), "--advertise-client-urls", s.URL(), "--listen-peer-urls", "http://"+s.Peer).CombinedOutput()
+	require.Error(t, err)
+	require.Contains(t, string(output), database+" has format version 4")
+
+	prepareDowngrade(t, s)
+	s.Kind = old
+	s.Restart(t)
+	get(t, client(t, s), "before", "1")
+	get(t, client(t, s), "between", "2")
 }

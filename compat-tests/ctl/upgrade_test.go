@@ -1,6 +1,7 @@
 package ctl
 
 import (
+	"encoding/json"
 	"fmt"
 	"os/exec"
 	"path/filepath"
@@ -16,7 +17,7 @@ import (
 // written lists data directories of each release of etched and of each format of its store. In each, the last write is only in
 // the log, because the server was killed. A new release adds a directory, and the old ones stay as they are: today's server must
 // open them. All have the same history. Since format 2, it has a long value that is stored compressed.
-// Since format 3, another one is stored in parts.
+// Since format 3, it has another one that is larger than a page.
 var written = []struct {
 	file string
 	// What HashKV said at a revision.
@@ -28,6 +29,8 @@ var written = []struct {
 	{"etched-format-3.tar.gz", 8, 2560683661},
 	// Its index was saved before a compaction and two more writes, by a build that saves it for any store.
 	{"etched-saved-index.tar.gz", 8, 1981708723},
+	// Converted from format 3. It also has a deleted value that spans three blocks, and dead records from a compaction.
+	{"etched-format-4.tar.gz", 8, 1981708723},
 }
 
 func TestDirectoriesOfEarlierReleasesOpenInThisOne(t *testing.T) {
@@ -108,4 +111,25 @@ func TestAChangeOfTheStoresFormatIsReportedOnce(t *testing.T) {
 		require.Equal(t, 1, reports(filepath.Join(dir, "fix")), name)
 		require.Zero(t, reports(filepath.Join(dir, "fix")), name)
 	}
+}
+
+func TestMigrateCheckReportsWhatTheConversionOfAnOlderFormatNeeds(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	dir := t.TempDir()
+	harness.RunProgram(t, "tar", "-xzf", filepath.Join("testdata", "etched-format-3.tar.gz"), "-C", dir)
+	data := filepath.Join(dir, "fix")
+	check := func(flags ...string) string {
+		printed, said, code := execute(t, "etchedutl", append([]string{"migrate", "--check", "--data-dir", data}, flags...)...)
+		require.Zero(t, code, said)
+		return printed
+	}
+	require.Regexp(t, `store format 3, which the next start converts\n.* about 0.1 s and needs \d+ MB`, check())
+	var report struct{ StoreFormat, NeededBytes, FreeBytes int64 }
+	require.NoError(t, json.Unmarshal([]byte(check("-w", "json")), &report))
+	require.True(t, report.StoreFormat == 3 && 0 < report.NeededBytes && report.NeededBytes < report.FreeBytes, "%+v", report)
+
+	served := harness.Start(t, harness.Etched, "--data-dir", data)
+	require.NotEmpty(t, served.Lines("converting the database"))
+	require.Contains(t, check(), "no conversion is needed")
 }

@@ -82,7 +82,6 @@ pub(crate) fn defragment(config: &Config, storage: &Storage) -> Result<(), Start
     if threshold == 0 {
         return Ok(());
     }
-    storage.count_pages()?;
     let etched_storage::Sizes { file_bytes, live_bytes: in_use, .. } = storage.sizes()?;
     if file_bytes.saturating_sub(in_use) < threshold {
         tracing::info!(

@@ -119,8 +119,7 @@ persistence:
   enabled: true
   # Defaults to the cluster's default storage class. Kubernetes rejects later changes to this value and to `size`.
   storageClass: ""
-  # Use at least 2.2 times the quota (2 GiB by default), plus 500 MB. Double that if most values are encrypted or
-  # compressed and are 1 to 7 KB in size.
+  # Use at least 2.3 times the quota (2 GiB by default), plus 500 MB.
   size: 8Gi
 
 service:

@@ -83,6 +83,13 @@ impl Medium for SimMedium {
         self.open(&self.copy, OpenMode::CreateNew)
     }
 
+    fn open_copy(&self) -> io::Result<Option<Box<dyn StorageBackend>>> {
+        match self.open(&self.copy, OpenMode::Write) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            opened => opened.map(Some),
+        }
+    }
+
     fn discard_copy(&self) -> io::Result<()> {
         match self.disk.remove(&self.copy) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etched_mvcc::{KvHash, Store};
+pub use etched_storage::ConversionNeeds;
 use etched_storage::{Error as StorageError, FORMAT_VERSION, OpenedState, Options, Storage};
 use etched_system::{Removal, Unfinished};
 use etched_wal::disk::{Disk as _, RealDisk};
@@ -62,6 +63,15 @@ impl Offline {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
             read => read.map(|()| magic == *b"redb"),
         }
+    }
+
+    /// Returns what the next start needs to convert the database `file`, or `None` if it has the current format. Unlike
+    /// the other operations, this one works while a server uses the file.
+    ///
+    /// # Errors
+    /// [`StartError::Storage`].
+    pub fn conversion_needs(file: &Path) -> Result<Option<ConversionNeeds>, StartError> {
+        Ok(Storage::conversion_needs(file)?)
     }
 
     /// Defragments the store in `data_dir`. Returns whether this upgraded its file format.

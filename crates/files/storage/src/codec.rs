@@ -4,6 +4,7 @@
 //! like a flipped bit.
 
 use std::cmp::Ordering;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use etched_mvcc::{RawRecord, Revision};
@@ -13,18 +14,38 @@ use redb::{Key, TypeName, Value};
 
 use crate::compression;
 use crate::index_state::IndexState;
-use crate::types::{Applied, Counts, Table};
+use crate::types::{Activity, Applied, Counts, Table};
 
 /// Bytes of a revision key: main and sub, both big endian.
 pub(crate) const REVISION_BYTES: usize = 16;
 /// Size of the CRC that precedes the value of a row.
-const ROW_HEAD: usize = 4;
+pub(crate) const ROW_HEAD: usize = 4;
 const FLAG_TOMBSTONE: u8 = 1;
 const FLAG_COMPRESSED: u8 = 2;
-/// Marks a record that is split into [`parts`](crate::parts). No other flag is set on such a record.
-const FLAG_SPLIT: u8 = 4;
-/// Size of a split record's header: checksum, flags and part count.
-pub(crate) const SPLIT_HEAD: usize = 7;
+/// The checksum and the flags that precede the bytes of a stored record.
+pub(crate) const STORED_HEAD_BYTES: usize = 5;
+/// The file's tables add about 1/n to the size of their rows.
+const OVERHEAD_DIVISOR: u64 = 24;
+/// Bytes reported as in use by an empty database. This is etcd's figure, so that a quota of a few pages behaves as in
+/// etcd.
+const EMPTY_BYTES: u64 = 5 * 4096;
+
+/// Above the revision of every record.
+pub(crate) const END: Revision = Revision { main: i64::MAX, sub: i64::MAX };
+
+/// Receives stored records whose checksums are verified.
+pub(crate) type VisitStored<'v> =
+    dyn FnMut(Revision, &[u8]) -> Result<ControlFlow<()>, redb::Error> + 'v;
+/// Like [`VisitStored`], but receives each record with its position in a list of revisions.
+pub(crate) type VisitStoredAt<'v> = dyn FnMut(usize, &[u8]) -> Result<(), redb::Error> + 'v;
+
+/// The revisions at both ends of a file's records. `first` and `last` may be those of dead records.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Bounds {
+    pub(crate) first: Revision,
+    pub(crate) last: Revision,
+    pub(crate) last_live: Revision,
+}
 
 /// The table for etched's internal rows. The other tables are named after etcd's buckets.
 pub(crate) const INTERNAL_TABLE: &str = "etched";
@@ -34,6 +55,10 @@ pub(crate) const FORMAT_KEY: &[u8] = b"format";
 pub(crate) const STATE_KEY: &[u8] = b"state";
 /// Key of [`IndexState`] in [`INTERNAL_TABLE`].
 pub(crate) const INDEX_KEY: &[u8] = b"index";
+/// Key of [`SpanTotals`] in [`INTERNAL_TABLE`].
+pub(crate) const SPANS_KEY: &[u8] = b"spans";
+/// Key in [`INTERNAL_TABLE`] of the checksum that names the source of an unfinished conversion.
+pub(crate) const SOURCE_KEY: &[u8] = b"source";
 
 /// redb's view of a [`Revision`] as a key. Revisions are never negative.
 #[derive(Debug)]
@@ -108,29 +133,6 @@ pub(crate) fn append_record(out: &mut Vec<u8>, revision: Revision, record: RawRe
     crc.copy_from_slice(&record_crc(revision, rest).to_le_bytes());
 }
 
-/// Replaces a stored record with a row that refers to its `count` parts. The parts hold the bytes up to `end`.
-pub(crate) fn replace_with_split_row(
-    stored: &mut Vec<u8>,
-    revision: Revision,
-    count: u16,
-    end: usize,
-) {
-    let [low, high] = count.to_le_bytes();
-    stored.splice(..end, [0, 0, 0, 0, FLAG_SPLIT, low, high]);
-    let crc = record_crc(revision, &stored[4..]);
-    stored[..4].copy_from_slice(&crc.to_le_bytes());
-}
-
-/// Returns the part count and the remaining bytes of a split record. Returns `None` for any other row, including a
-/// damaged one, which [`decode_record`] rejects.
-pub(crate) fn decode_split_row(revision: Revision, row: &[u8]) -> Option<(u16, &[u8])> {
-    let (&[crc @ .., FLAG_SPLIT, low, high], rest) = row.split_first_chunk::<SPLIT_HEAD>()? else {
-        return None;
-    };
-    let is_intact = u32::from_le_bytes(crc) == record_crc(revision, &row[4..]);
-    is_intact.then_some((u16::from_le_bytes([low, high]), rest))
-}
-
 /// The damage that was found in a stored record or row.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum DecodeError {
@@ -146,23 +148,29 @@ pub(crate) enum DecodeError {
     RowChecksum { table: String, key: Vec<u8> },
 }
 
-/// Reads a stored record. If the record was compressed, its bytes are in `buffer`.
-///
-/// # Errors
-/// Returns a description of the damage if the record is corrupt.
-pub(crate) fn decode_record<'a>(
+impl From<DecodeError> for redb::Error {
+    fn from(error: DecodeError) -> Self {
+        Self::Corrupted(error.to_string())
+    }
+}
+
+/// Verifies the checksum of a stored record.
+pub(crate) fn verify_record(revision: Revision, stored: &[u8]) -> Result<(), DecodeError> {
+    match stored.split_first_chunk::<4>() {
+        Some((crc, rest)) if u32::from_le_bytes(*crc) == record_crc(revision, rest) => Ok(()),
+        Some(_) => Err(DecodeError::RecordChecksum(revision)),
+        None => Err(DecodeError::MissingChecksum(revision)),
+    }
+}
+
+/// Reads a stored record that [`verify_record`] has accepted. If the record was compressed, its bytes are in `buffer`.
+pub(crate) fn unpack_record<'a>(
     revision: Revision,
     stored: &'a [u8],
     buffer: &'a mut Vec<u8>,
 ) -> Result<RawRecord<'a>, DecodeError> {
-    let Some((crc, rest)) = stored.split_first_chunk::<4>() else {
-        return Err(DecodeError::MissingChecksum(revision));
-    };
-    if u32::from_le_bytes(*crc) != record_crc(revision, rest) {
-        return Err(DecodeError::RecordChecksum(revision));
-    }
-    let (flags, bytes) = match rest.split_first() {
-        Some((&flags, bytes)) if flags <= FLAG_TOMBSTONE | FLAG_COMPRESSED => (flags, bytes),
+    let (flags, bytes) = match stored.split_first_chunk::<STORED_HEAD_BYTES>() {
+        Some((&[.., flags], bytes)) if flags <= FLAG_TOMBSTONE | FLAG_COMPRESSED => (flags, bytes),
         _ => return Err(DecodeError::UnknownFlags(revision)),
     };
     let tombstone = flags & FLAG_TOMBSTONE != 0;
@@ -172,6 +180,15 @@ pub(crate) fn decode_record<'a>(
     let bytes =
         compression::decompress(bytes, buffer).ok_or(DecodeError::DamagedBlock(revision))?;
     Ok(RawRecord { tombstone, bytes })
+}
+
+#[cfg(test)]
+pub(crate) fn decode_record<'a>(
+    revision: Revision,
+    stored: &'a [u8],
+    buffer: &'a mut Vec<u8>,
+) -> Result<RawRecord<'a>, DecodeError> {
+    verify_record(revision, stored).and_then(|()| unpack_record(revision, stored, buffer))
 }
 
 /// The checksum of a row. It covers the length of the key, so that no byte can move between key and value unnoticed.
@@ -210,15 +227,16 @@ pub(crate) struct FileState {
     pub(crate) applied: Applied,
     pub(crate) conf_state: Option<ConfState>,
     pub(crate) counts: Counts,
-    /// Key and value bytes of all records as stored.
+    /// The stored length of all live records, plus the bytes of their revisions.
     pub(crate) record_bytes: u64,
     /// Key and value bytes of the rows of all other tables.
     pub(crate) row_bytes: u64,
     /// The state of the saved key index, which is stored in a separate row.
     pub(crate) index: IndexState,
-    pub(crate) pages: crate::page_count::PageCount,
-    /// See [`Sizes::received_bytes`](crate::Sizes::received_bytes). Not persisted.
-    pub(crate) received_bytes: u64,
+    /// Stored in a separate row, which the old formats lack.
+    pub(crate) spans: SpanTotals,
+    /// Not persisted.
+    pub(crate) activity: Activity,
 }
 
 impl FileState {
@@ -226,6 +244,12 @@ impl FileState {
     pub(crate) fn all_row_bytes(&self) -> u64 {
         let rows = self.counts.records + self.counts.rows.iter().sum::<u64>();
         self.record_bytes + self.row_bytes + self.index.bytes + rows * 4
+    }
+
+    /// See [`Sizes::live_bytes`](crate::Sizes::live_bytes).
+    pub(crate) fn live_bytes(&self) -> u64 {
+        let rows = self.all_row_bytes();
+        rows + rows / OVERHEAD_DIVISOR + EMPTY_BYTES
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -267,6 +291,27 @@ impl FileState {
             _ => return None,
         };
         Some(Self { applied, conf_state, counts, record_bytes, row_bytes, ..Self::default() })
+    }
+}
+
+/// Totals over all [spans](crate::blocks), which each commit stores.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct SpanTotals {
+    pub(crate) spans: u64,
+    pub(crate) next_id: u64,
+    /// The size of the dead records, in the same measure as [`FileState::record_bytes`].
+    pub(crate) dead_bytes: u64,
+}
+
+impl SpanTotals {
+    pub(crate) fn encode(self) -> Vec<u8> {
+        [self.spans, self.next_id, self.dead_bytes].map(u64::to_le_bytes).concat()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (&[spans, next_id, dead_bytes], []) = bytes.as_chunks::<8>() else { return None };
+        let [spans, next_id, dead_bytes] = [spans, next_id, dead_bytes].map(u64::from_le_bytes);
+        Some(Self { spans, next_id, dead_bytes })
     }
 }
 

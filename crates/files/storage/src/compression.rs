@@ -1,12 +1,12 @@
 //! Compresses large records with LZ4, if that saves enough space.
 //!
-//! Kubernetes objects shrink to a quarter of their size. Several compressed objects share a page, whereas a single
-//! uncompressed one needs two pages, so a list request reads fewer pages. Callers of this crate see only uncompressed
+//! Kubernetes objects shrink to a quarter of their size, so fewer bytes are written, cleaned and read. Each record is
+//! compressed on its own, so that it can be read without its neighbours. Callers of this crate see only uncompressed
 //! records.
 
 use lz4_flex::block::{compress_into, decompress_into, get_maximum_output_size};
 
-/// Records shorter than this are not compressed, because many of them share a page anyway.
+/// Records shorter than this are not compressed, because that would save little.
 const BYTES_MIN: usize = 512;
 /// A record is compressed only if that saves at least 1/n of its size.
 const MIN_SAVING_DIVISOR: usize = 8;

@@ -42,19 +42,15 @@ pub(crate) enum NewRecord<'a> {
     Encoded(&'a [u8]),
 }
 
-impl NewRecord<'_> {
-    pub(crate) const fn len(self) -> usize {
-        let (Self::Plain { bytes, .. } | Self::Encoded(bytes)) = self;
-        bytes.len()
-    }
-
-    /// Replaces the contents of `out` by the stored form.
-    pub(crate) fn encode(self, revision: Revision, out: &mut Vec<u8>) {
+impl<'a> NewRecord<'a> {
+    /// Returns the stored form. A plain record is encoded into `buffer`.
+    pub(crate) fn stored(self, revision: Revision, buffer: &'a mut Vec<u8>) -> &'a [u8] {
         match self {
             Self::Plain { tombstone, bytes } => {
-                codec::encode_record(out, revision, tombstone, bytes)
+                codec::encode_record(buffer, revision, tombstone, bytes);
+                buffer
             }
-            Self::Encoded(row) => row.clone_into(out),
+            Self::Encoded(stored) => stored,
         }
     }
 }

@@ -64,6 +64,20 @@ pub enum Error {
         /// file must be reopened.
         usable: bool,
     },
+    /// The file has an old format, and a converted copy does not fit. The file is unchanged.
+    #[error(
+        "database file {file} must be converted to a newer format, which needs {} MB of free space, but only {} MB \
+         are free: free up space, or start the older etched, which can still open the file",
+        .needed.div_ceil(1_000_000), .available / 1_000_000
+    )]
+    NoSpaceToConvert {
+        /// Path of the file.
+        file: String,
+        /// The free bytes that the conversion needs.
+        needed: u64,
+        /// The free bytes on the volume.
+        available: u64,
+    },
     /// The operating system returned an error.
     #[error("database file {file}: cannot {action}: {source}")]
     Io {

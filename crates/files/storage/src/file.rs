@@ -10,30 +10,29 @@ use std::{
 };
 
 use etched_failpoints::{Failpoint, hit};
-use etched_mvcc::Revision;
 use redb::{
     Database, ReadableDatabase, ReadableTable, TableDefinition, TableError, WriteTransaction,
 };
+use twox_hash::XxHash3_128;
 
 use crate::{
     backend::{ForRedb, StorageBackend},
-    codec::{self, FORMAT_KEY, FileState, INDEX_KEY, INTERNAL_TABLE, RevisionKey, STATE_KEY},
+    blocks::SpanWriter,
+    codec::{
+        self, FORMAT_KEY, FileState, INDEX_KEY, INTERNAL_TABLE, SOURCE_KEY, SPANS_KEY, STATE_KEY,
+        SpanTotals,
+    },
     device::{Device, EarlySyncs},
-    encoded::NewRecord,
     error::{Error, Result},
     guard::ErrorGuard,
     index_state::IndexState,
     medium::Medium,
-    page_count::PageUsage,
     pages::{ChecksummedBackend, PageChecker, UnchangedPages, as_writer},
-    parts::{self, PARTS},
+    read_only::Overlay,
     trees,
-    types::{Durability, FORMAT_VERSION, Options, Table},
+    types::{Durability, FORMAT_VERSION, Options, RowChange, Table},
 };
 
-/// The table of records, which is named after etcd's `key` bucket.
-pub(crate) const RECORDS: TableDefinition<'static, RevisionKey, &[u8]> =
-    TableDefinition::new("key");
 const INTERNAL: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new(INTERNAL_TABLE);
 
 /// The redb table behind `table`.
@@ -47,6 +46,8 @@ pub(crate) const fn table_definition(
 const REDB_MAGIC: &[u8] = b"redb\x1A\x0A\xA9\x0D\x0A";
 /// A flag in the byte after the magic number, set until the writer closes the file.
 const NOT_CLOSED: u8 = 2;
+/// The length of redb's header, with both commit slots.
+const HEADER_BYTES: usize = 320;
 /// The magic number of a bbolt meta page, which follows the 16-byte page header.
 const BBOLT_MAGIC: [u8; 4] = 0xED0C_DAEDu32.to_le_bytes();
 
@@ -67,6 +68,10 @@ pub(crate) struct OpenFile {
     early_syncs: Option<EarlySyncs>,
     /// Whether the previous writer had left the file unclosed.
     pub(crate) was_unclosed: bool,
+    /// Identifies the contents that the file had when it was opened.
+    pub(crate) header_checksum: u128,
+    pub(crate) format: u32,
+    pub(crate) cache_bytes: usize,
 }
 
 impl fmt::Debug for OpenFile {
@@ -76,42 +81,74 @@ impl fmt::Debug for OpenFile {
 }
 
 impl OpenFile {
-    /// Opens the main file of `medium`, and reads its format version and state. Returns `None` if there is no such
-    /// file.
+    /// Opens the main file of `medium`, and reads its state. Returns `None` if there is no such file.
     pub(crate) fn open(
         medium: &dyn Medium,
         guard: &Arc<ErrorGuard>,
         options: &Options,
-    ) -> Result<Option<(Arc<Self>, u32, FileState)>> {
+    ) -> Result<Option<(Arc<Self>, FileState)>> {
         let backend = medium.open_main().map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => Error::InUse { file: guard.file() },
             _ => guard.io("open it", error),
         })?;
         let Some(backend) = backend else { return Ok(None) };
         guard.run(|| {
-            let head = check_magic(guard, backend.as_ref());
-            let was_unclosed = head.as_ref().is_ok_and(|head| is_unclosed(head));
-            let file = head
-                .and_then(|_| match options.checksums {
-                    // This process has just written the file, so it needs no verification.
-                    Some(_) => Ok(UnchangedPages::default()),
-                    None => verify(guard, medium, backend.as_ref()),
-                })
-                .and_then(|pages| Self::from_backend(medium, backend, guard, options, pages));
+            let file = Self::verified(medium, backend, guard, options);
             if !medium.is_main().map_err(|error| guard.io("check that it still exists", error))? {
                 // The previous lock holder has just replaced this file, and may have truncated it. The caller must open
                 // the new file.
                 return Err(Error::InUse { file: guard.file() });
             }
             let mut file = file?;
-            file.was_unclosed = was_unclosed;
             let (format, state) = file.read_internal_table().inspect_err(|_| {
-                if was_unclosed && options.has_log {
+                if file.was_unclosed && options.has_log {
                     file.stop_writes();
                 }
             })?;
-            Ok(Some((Arc::new(file), format, state)))
+            file.format = format;
+            Ok(Some((Arc::new(file), state)))
         })
+    }
+
+    /// Opens the copy that a conversion has left, if it is intact and its source had this
+    /// [`header_checksum`](Self::header_checksum).
+    pub(crate) fn resume_copy(
+        medium: &dyn Medium,
+        options: &Options,
+        source: u128,
+    ) -> Option<(Arc<Self>, FileState)> {
+        let backend = medium.open_copy().ok()??;
+        let guard = &Arc::new(ErrorGuard::new(&medium.name()));
+        let options = Options { survives_full_disk: false, checksums: None, ..options.clone() };
+        let resume = || {
+            let file = Self::verified(medium, backend, guard, &options)?;
+            let (format, state) = file.read_internal_table()?;
+            let is_same = file.internal_row(SOURCE_KEY)? == Some(source.to_le_bytes().into());
+            Ok((is_same && format == FORMAT_VERSION).then(|| (Arc::new(file), state)))
+        };
+        guard.run(resume).ok()?
+    }
+
+    fn verified(
+        medium: &dyn Medium,
+        mut backend: Box<dyn StorageBackend>,
+        guard: &Arc<ErrorGuard>,
+        options: &Options,
+    ) -> Result<Self> {
+        let header = check_magic(guard, backend.as_ref())?;
+        let (pages, has_old_format) = match options.checksums {
+            // This process has just written the file, so it needs no verification.
+            Some(_) => Default::default(),
+            None => verify(guard, medium, backend.as_ref())?,
+        };
+        if has_old_format && !medium.is_read_only() {
+            // redb writes to a file as soon as it opens it, but a conversion must leave the old file unchanged.
+            backend = Box::new(Overlay::new(backend).map_err(|error| guard.io("read", error))?);
+        }
+        let mut file = Self::from_backend(medium, backend, guard, options, pages)?;
+        file.was_unclosed = is_unclosed(&header);
+        file.header_checksum = XxHash3_128::oneshot(&header);
+        Ok(file)
     }
 
     /// Creates a database file with empty tables at the medium's temporary (copy) path.
@@ -130,11 +167,11 @@ impl OpenFile {
             let file =
                 Self::from_backend(medium, backend, guard, &options, UnchangedPages::default())?;
             file.write(Durability::Checkpoint, |write_txn| {
-                write_txn.open_table(RECORDS)?;
+                SpanWriter::open(write_txn, &mut FileState::default())?;
                 for table in Table::ALL {
                     write_txn.open_table(table_definition(table))?;
                 }
-                put_format(write_txn)?;
+                put_internal(write_txn, FORMAT_KEY, Some(&FORMAT_VERSION.to_le_bytes()))?;
                 put_state(write_txn, &FileState::default())
             })?;
             Ok(Arc::new(file))
@@ -171,6 +208,9 @@ impl OpenFile {
             device,
             early_syncs,
             was_unclosed: false,
+            header_checksum: 0,
+            format: FORMAT_VERSION,
+            cache_bytes: options.cache_bytes,
         })
     }
 
@@ -227,12 +267,6 @@ impl OpenFile {
         Ok(value)
     }
 
-    /// Counts the pages of the last checkpoint.
-    pub(crate) fn count_pages(&self) -> Result<PageUsage> {
-        let counted = self.pages.medium().and_then(|medium| trees::count(&*medium));
-        counted.map_err(|error| self.guard.redb("read", redb::Error::Io(error)))
-    }
-
     /// Called when a new file has become the main file.
     pub(crate) fn on_installed(&self, options: &Options) {
         let file = self.pages.medium().expect("redb keeps the backend until the file is dropped");
@@ -253,9 +287,7 @@ impl OpenFile {
         Arc::downgrade(&self.writes_stopped)
     }
 
-    /// Reads the rows of etched's internal table. The format version is read first, because the other rows depend on
-    /// it.
-    fn read_internal_table(&self) -> Result<(u32, FileState)> {
+    fn internal_row(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let guard = &self.guard;
         let failed = |error: redb::Error| guard.redb("read", error);
         let read_txn = self.db().begin_read().map_err(|error| failed(error.into()))?;
@@ -267,15 +299,20 @@ impl OpenFile {
             }
             Err(error) => return Err(failed(error.into())),
         };
-        let optional = |key: &'static [u8]| -> Result<Option<Vec<u8>>> {
-            let Some(stored) = internal.get(key).map_err(|error| failed(error.into()))? else {
-                return Ok(None);
-            };
-            let value = codec::decode_row(INTERNAL_TABLE, key, stored.value());
-            Ok(Some(value.map_err(|error| guard.damaged(error.to_string()))?.to_vec()))
+        let Some(stored) = internal.get(key).map_err(|error| failed(error.into()))? else {
+            return Ok(None);
         };
-        let row =
-            |key| optional(key)?.ok_or_else(|| guard.damaged("a row of table etched is missing"));
+        let value = codec::decode_row(INTERNAL_TABLE, key, stored.value());
+        Ok(Some(value.map_err(|error| failed(error.into()))?.to_vec()))
+    }
+
+    /// Reads the rows of etched's internal table. The format version is read first, because the other rows depend on
+    /// it.
+    fn read_internal_table(&self) -> Result<(u32, FileState)> {
+        let guard = &self.guard;
+        let row = |key| {
+            self.internal_row(key)?.ok_or_else(|| guard.damaged("a row of table etched is missing"))
+        };
         let format = <[u8; 4]>::try_from(row(FORMAT_KEY)?)
             .map(u32::from_le_bytes)
             .map_err(|_| guard.damaged("the format version is not four bytes"))?;
@@ -285,9 +322,13 @@ impl OpenFile {
         }
         let state = FileState::decode(&row(STATE_KEY)?);
         let mut state = state.ok_or_else(|| guard.damaged("the state row does not parse"))?;
-        if let Some(row) = optional(INDEX_KEY)? {
+        if let Some(row) = self.internal_row(INDEX_KEY)? {
             let index = IndexState::decode(&row);
             state.index = index.ok_or_else(|| guard.damaged("the row index does not parse"))?;
+        }
+        if format == FORMAT_VERSION {
+            let spans = SpanTotals::decode(&row(SPANS_KEY)?);
+            state.spans = spans.ok_or_else(|| guard.damaged("the row spans does not parse"))?;
         }
         Ok((format, state))
     }
@@ -307,10 +348,10 @@ impl Drop for OpenFile {
 }
 
 /// Rejects files written by other programs, which redb would report as corrupt. Returns the first bytes of the file.
-fn check_magic(guard: &ErrorGuard, backend: &dyn StorageBackend) -> Result<[u8; 20]> {
+fn check_magic(guard: &ErrorGuard, backend: &dyn StorageBackend) -> Result<[u8; HEADER_BYTES]> {
     let read = |error| guard.io("read", error);
     let length = backend.len().map_err(read)?;
-    let mut head = [0; 20];
+    let mut head = [0; HEADER_BYTES];
     let present = usize::try_from(length).map_or(head.len(), |length| length.min(head.len()));
     backend.read(0, &mut head[..present]).map_err(read)?;
     if head.starts_with(REDB_MAGIC) {
@@ -318,7 +359,7 @@ fn check_magic(guard: &ErrorGuard, backend: &dyn StorageBackend) -> Result<[u8; 
     }
     let what = match present {
         0 => return Err(guard.damaged("it is empty")),
-        20 if head[16..] == BBOLT_MAGIC => "a bbolt file, which is etcd's database format",
+        20.. if head[16..20] == BBOLT_MAGIC => "a bbolt file, which is etcd's database format",
         _ => "its first bytes are unknown",
     };
     Err(Error::Foreign { file: guard.file(), what: what.to_owned() })
@@ -328,12 +369,12 @@ fn check_magic(guard: &ErrorGuard, backend: &dyn StorageBackend) -> Result<[u8; 
 /// is writing may falsely appear damaged.
 ///
 /// Returns page checksums only if the file is opened for writing. This lets a read-only tool still get the intact
-/// records of a damaged page.
+/// records of a damaged page. Also returns whether the file has the tables of an old format.
 fn verify(
     guard: &ErrorGuard,
     medium: &dyn Medium,
     backend: &dyn StorageBackend,
-) -> Result<UnchangedPages> {
+) -> Result<(UnchangedPages, bool)> {
     let for_writing = !medium.is_read_only();
     let is_cold = || medium.device().is_some_and(|device| device.reads.is_cold());
     let in_use = || Err(Error::InUse { file: guard.file() });
@@ -346,8 +387,8 @@ fn verify(
             pages.add(block, sum);
         }
     };
-    if trees::verify(backend, for_writing, &is_cold, &mut found).is_ok() {
-        return Ok(pages);
+    if let Ok(has_old_format) = trees::verify(backend, for_writing, &is_cold, &mut found) {
+        return Ok((pages, has_old_format));
     }
     if matches!(backend.try_lock_range(Unbounded, Unbounded), Ok(false)) {
         return in_use();
@@ -355,86 +396,50 @@ fn verify(
     let locked = trees::verify(backend, for_writing, &is_cold, &mut |_, _| {});
     // This releases the lock. Dropping the file would do so too.
     let _ = backend.close();
-    locked.map_err(|error| guard.redb("read", redb::Error::Io(error))).and_then(|()| in_use())
+    locked.map_err(|error| guard.redb("read", redb::Error::Io(error))).and_then(|_| in_use())
 }
 
-/// Writes the format version, so that older versions of etched refuse the file.
-pub(crate) fn put_format(write_txn: &WriteTransaction) -> std::result::Result<(), redb::Error> {
-    let value = codec::encode_row(INTERNAL_TABLE, FORMAT_KEY, &FORMAT_VERSION.to_le_bytes());
-    write_txn.open_table(INTERNAL)?.insert(FORMAT_KEY, value.as_slice())?;
+/// Writes a row of etched's internal table. `None` deletes it.
+pub(crate) fn put_internal(
+    write_txn: &WriteTransaction,
+    key: &[u8],
+    value: Option<&[u8]>,
+) -> std::result::Result<(), redb::Error> {
+    let mut internal = write_txn.open_table(INTERNAL)?;
+    match value {
+        Some(value) => internal.insert(key, &*codec::encode_row(INTERNAL_TABLE, key, value))?,
+        None => internal.remove(key)?,
+    };
     Ok(())
 }
 
-/// Writes the state row. Also writes the saved index's metadata row, if an index was ever saved.
+/// Writes the rows that hold `state`. The saved index has a row only if an index was ever saved.
 pub(crate) fn put_state(
     write_txn: &WriteTransaction,
     state: &FileState,
 ) -> std::result::Result<(), redb::Error> {
-    let value = codec::encode_row(INTERNAL_TABLE, STATE_KEY, &state.encode());
     let mut internal = write_txn.open_table(INTERNAL)?;
-    internal.insert(STATE_KEY, value.as_slice())?;
-    if state.index != IndexState::default() {
-        let value = codec::encode_row(INTERNAL_TABLE, INDEX_KEY, &state.index.encode());
-        internal.insert(INDEX_KEY, value.as_slice())?;
+    let index = (state.index != IndexState::default()).then(|| (INDEX_KEY, state.index.encode()));
+    let rows = [(STATE_KEY, state.encode()), (SPANS_KEY, state.spans.encode())];
+    for (key, value) in rows.into_iter().chain(index) {
+        internal.insert(key, &*codec::encode_row(INTERNAL_TABLE, key, &value))?;
     }
-    Ok(())
-}
-
-/// Appends records to the end of the table, and adds them to the counts in `state`.
-///
-/// This uses redb's cursor, which fills the pages and searches only once for all records.
-pub(crate) fn append_records<'a>(
-    write_txn: &WriteTransaction,
-    state: &mut FileState,
-    records: impl Iterator<Item = (Revision, NewRecord<'a>)>,
-) -> std::result::Result<(), redb::Error> {
-    let mut table = write_txn.open_table(RECORDS)?;
-    let mut end = table.upper_bound_mut(Unbounded::<Revision>)?;
-    let mut append = |revision, row: &[u8]| {
-        debug_assert!(row.len() <= parts::ROW_BYTES_MAX, "every new row fits into one page");
-        state.counts.records += 1;
-        state.record_bytes += (codec::REVISION_BYTES + row.len()) as u64;
-        end.insert_before(revision, row)
-    };
-    let mut records = records.peekable();
-    let mut stored = Vec::new();
-    let mut part_bytes = 0;
-    // Most commits contain no record large enough to split, so avoid opening the parts table.
-    let is_small = |(_, record): &(_, NewRecord<'_>)| record.len() <= parts::ROW_BYTES_MAX / 2;
-    while let Some((revision, record)) = records.next_if(is_small) {
-        record.encode(revision, &mut stored);
-        append(revision, &stored)?;
-    }
-    if records.peek().is_some() {
-        let mut table = write_txn.open_table(PARTS)?;
-        let mut end = table.upper_bound_mut(Unbounded::<parts::PartKey>)?;
-        for (revision, record) in records {
-            record.encode(revision, &mut stored);
-            if stored.len() > parts::ROW_BYTES_MAX {
-                let append = |key: &_, part: &[u8]| Ok(end.insert_before(key, part)?);
-                part_bytes += parts::split(revision, &mut stored, append)?;
-            }
-            append(revision, &stored)?;
-        }
-        end.close()?;
-    }
-    end.close()?;
-    state.record_bytes += part_bytes;
     Ok(())
 }
 
 /// Changes rows in order, and updates their counts.
-pub(crate) fn change_rows<'a>(
+pub(crate) fn change_rows(
     write_txn: &WriteTransaction,
     state: &mut FileState,
-    rows: impl Iterator<Item = (Table, &'a [u8], Option<&'a [u8]>)>,
+    rows: &[RowChange],
 ) -> std::result::Result<(), redb::Error> {
     let mut open: [Option<redb::Table<'_, &[u8], &[u8]>>; Table::ALL.len()] = Default::default();
     for (table, key, value) in rows {
+        let key = &**key;
         let slot = &mut open[table.ordinal()];
         let rows = match slot {
             Some(rows) => rows,
-            None => slot.insert(write_txn.open_table(table_definition(table))?),
+            None => slot.insert(write_txn.open_table(table_definition(*table))?),
         };
         let count = &mut state.counts.rows[table.ordinal()];
         let old = match value {

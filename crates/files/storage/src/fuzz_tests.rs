@@ -4,7 +4,10 @@ use etched_fuzz::{Target, outcome, shape};
 use etched_mvcc::{RawRecord, Revision};
 use etched_proto::raftpb::ConfState;
 
-use crate::codec::{FileState, decode_record, decode_row, encode_record, encode_row, record_crc};
+use crate::blocks::{Entries, Span};
+use crate::codec::{
+    FileState, decode_record, decode_row, encode_record, encode_row, record_crc, revision_bytes,
+};
 use crate::types::Applied;
 
 /// Tests each input both unchanged and with a valid checksum, because decoding stops at an invalid one.
@@ -69,5 +72,29 @@ fn fuzzed_states_read_back() {
         let Some(state) = FileState::decode(input) else { return 0 };
         assert_eq!(FileState::decode(&state.encode()), Some(state.clone()));
         shape(&[1, state.conf_state.map_or(0, |conf_state| conf_state.voters.len())])
+    });
+}
+
+/// The input is the row of a span followed by its entries. Both get a valid checksum.
+#[test]
+fn fuzzed_spans_have_only_entries_within_them() {
+    const SPAN_ROW_BYTES: usize = 74;
+    let first = Revision { main: 7, sub: 1 };
+    let entries = [0_u32, 0, 10, 1, 0, 30].map(u32::to_le_bytes).concat();
+    let seed = [[3_u64, 30, 2, 0].map(u64::to_le_bytes).concat(), vec![0; 42], entries].concat();
+    Target::new(env!("CARGO_MANIFEST_DIR"), "spans").seeds([seed]).run(|input| {
+        let Some((row, entries)) = input.split_at_checked(SPAN_ROW_BYTES) else { return 0 };
+        let row = encode_row("spans", &revision_bytes(first), row);
+        let Ok(span) = Span::decode(first, &row) else { return 1 };
+        assert_eq!(span.encode(), row);
+        let entries = span.encode_entries(entries);
+        let Ok(entries) = Entries::decode(&span, &entries) else { return 2 };
+        let bytes = u32::from_le_bytes(*input[8..].first_chunk().unwrap()) as usize;
+        for number in 0..entries.len() {
+            assert!(entries.extent(number).end <= bytes);
+            assert!(entries.revision(number) >= first);
+            assert!(entries.count_below(entries.revision(number)) <= entries.len());
+        }
+        shape(&[3, entries.len()])
     });
 }

@@ -72,6 +72,14 @@ impl ErrorGuard {
         })
     }
 
+    /// Like [`run`](Self::run), for a read that returns redb's errors.
+    pub(crate) fn read<T>(
+        &self,
+        call: impl FnOnce() -> std::result::Result<T, redb::Error>,
+    ) -> Result<T> {
+        self.run(|| call().map_err(|error| self.redb("read", error)))
+    }
+
     pub(crate) fn damaged(&self, what: impl Into<String>) -> Error {
         self.record_failure(Error::Damaged { file: self.file(), what: what.into() })
     }

@@ -64,7 +64,7 @@ impl SavedIndex for IndexView {
 
     fn removed(&self) -> std::result::Result<Vec<Revision>, RecordsError> {
         let mut removed = Vec::new();
-        let end = self.view.index_state().rows[RowKind::Removals as usize].end;
+        let end = self.view.state().index.rows[RowKind::Removals as usize].end;
         for number in self.index.first_removals..end {
             let row = self.row(RowKind::Removals, number)?;
             let mut left = &row[..];

@@ -27,11 +27,12 @@
 //! | `scan` | reads all records in parallel |
 //! | `parallel` | supplies a second thread to `etched_mvcc` |
 //! | `file` | one open redb file and its write transactions |
-//! | `removal` | removes records, and repacks the remaining ones into full pages |
+//! | `blocks` | packs records into blocks, marks them as dead, and rewrites the emptiest parts |
 //! | `codec` | encodes keys, values and checksums |
 //! | `encoded` | records that are encoded before their commit |
 //! | `compression` | compresses large records |
-//! | `parts` | splits records that are larger than a page |
+//! | `old_formats`, `storage/convert` | read and convert the files of earlier releases |
+//! | `storage/clean` | bounds the dead bytes |
 //! | `storage/space` | checks that a commit fits on the disk |
 //! | `storage/defragment` | copies the live rows into a new file |
 //! | `saved_index`, `index_state`, `index_view`, `storage/save_index` | save the key index, for a fast startup |
@@ -44,13 +45,14 @@
 //! | `pages` | holds a checksum of every page in memory, to detect corruption that hides rows |
 //! | `pages/unchanged` | redb's checksums of the pages that existed when the file was opened |
 //! | `pages/volume` | buffers writes in memory while the disk is full, and returns free blocks to the volume |
-//! | `page_count` | estimates the bytes in use |
+//! | `pages/positions` | where the blocks lie in the file, so that one record can be read without its block |
 //! | `pages/write_behind` | writes a new file in large batches on a background thread |
 //! | `trees` | verifies redb's branch pages and free lists when the file is opened, and finds the pages in use |
 //! | `read_only` | opens a file without changing it |
 //! | `guard` | converts redb's errors and panics into one-line errors |
 
 mod backend;
+mod blocks;
 mod codec;
 mod compression;
 mod device;
@@ -65,13 +67,11 @@ mod index_view;
 mod locks;
 mod margin;
 mod medium;
-mod page_count;
+mod old_formats;
 mod pages;
 mod parallel;
-mod parts;
 mod prefetch;
 mod read_only;
-mod removal;
 mod replace;
 mod retired;
 mod saved_index;
@@ -96,7 +96,7 @@ pub use replace::{locate_store, undo_interrupted_replacement};
 pub use retired::RetiredFile;
 pub use storage::{COMMIT_BYTES, Defragmentation, IndexStatus, IndexWriter, Storage, record_bytes};
 pub use types::{
-    Applied, BlockChecksums, CheckProgress, Commit, Counts, Durability, FORMAT_VERSION, FillLimits,
-    Margin, OpenedState, Options, Sizes, Table,
+    Activity, Applied, BlockChecksums, CheckProgress, Commit, ConversionNeeds, Counts, Durability,
+    FORMAT_VERSION, FillLimits, Margin, OpenedState, Options, Sizes, Table,
 };
 pub use view::View;

@@ -125,6 +125,15 @@ pub trait Medium: Debug + Send + Sync + 'static {
     /// [`io::ErrorKind::WouldBlock`] if another process is writing a copy, or any other I/O error.
     fn create_copy(&self) -> io::Result<Box<dyn StorageBackend>>;
 
+    /// Opens the copy that an earlier process has left, or returns `None` if there is none. The caller holds the lock of
+    /// the main file.
+    ///
+    /// # Errors
+    /// Any I/O error.
+    fn open_copy(&self) -> io::Result<Option<Box<dyn StorageBackend>>> {
+        Ok(None)
+    }
+
     /// Removes what an unfinished replacement has left behind.
     ///
     /// # Errors
@@ -307,6 +316,11 @@ impl Medium for FileMedium {
             self.keep_ownership(&copy, &old)?;
         }
         self.device.backend(copy)
+    }
+
+    fn open_copy(&self) -> io::Result<Option<Box<dyn StorageBackend>>> {
+        let copy = if_present(self.pins.open(&self.copy, OFlags::RDWR))?;
+        copy.map(|copy| self.device.backend(copy)).transpose()
     }
 
     fn discard_copy(&self) -> io::Result<()> {

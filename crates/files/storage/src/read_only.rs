@@ -35,18 +35,25 @@ pub(crate) struct ReadOnlyMedium {
     main: PathBuf,
     /// Metadata of the most recently opened file, if this process lacks write access to it.
     read_only: Mutex<Option<Metadata>>,
+    takes_lock: bool,
 }
 
 impl ReadOnlyMedium {
     pub(crate) fn new(main: &Path) -> Self {
-        Self { files: FileMedium::new(main), main: main.to_owned(), read_only: Mutex::default() }
+        let files = FileMedium::new(main);
+        Self { files, main: main.to_owned(), read_only: Mutex::default(), takes_lock: true }
+    }
+
+    /// A medium for a file that a server may be writing. Its reads can therefore find what looks like damage.
+    pub(crate) fn unlocked(main: &Path) -> Self {
+        Self { takes_lock: false, ..Self::new(main) }
     }
 
     fn open_to_read(&self) -> io::Result<Box<dyn StorageBackend>> {
         let file = File::open(&self.main)?;
         let opened = Some(file.metadata()?);
         *self.read_only.lock().unwrap_or_else(PoisonError::into_inner) = opened;
-        Ok(Box::new(ReadOnlyFile(file)))
+        Ok(Box::new(ReadOnlyFile { file, takes_lock: self.takes_lock }))
     }
 }
 
@@ -57,11 +64,12 @@ impl Medium for ReadOnlyMedium {
 
     fn open_main(&self) -> io::Result<Option<Box<dyn StorageBackend>>> {
         use io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
-        let file = match self.files.open_main() {
-            Err(error) if matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem) => {
+        let file = match self.takes_lock.then(|| self.files.open_main()) {
+            None => self.open_to_read()?,
+            Some(Err(error)) if matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem) => {
                 self.open_to_read()?
             }
-            opened => match opened? {
+            Some(opened) => match opened? {
                 Some(file) => file,
                 None => return Ok(None),
             },
@@ -102,15 +110,18 @@ impl Medium for ReadOnlyMedium {
 
 /// A file that this process may not write to. It can only be locked as a whole. A server locks the whole file as well.
 #[derive(Debug)]
-struct ReadOnlyFile(File);
+struct ReadOnlyFile {
+    file: File,
+    takes_lock: bool,
+}
 
 impl StorageBackend for ReadOnlyFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.len())
+        Ok(self.file.metadata()?.len())
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.read_exact_at(out, offset)
+        self.file.read_exact_at(out, offset)
     }
 
     fn set_len(&self, _: u64) -> io::Result<()> {
@@ -126,16 +137,16 @@ impl StorageBackend for ReadOnlyFile {
     }
 
     fn close(&self) -> io::Result<()> {
-        self.0.unlock()
+        self.file.unlock()
     }
 
     fn try_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
-        if (start, end) != (Bound::Unbounded, Bound::Unbounded) {
+        if !self.takes_lock || (start, end) != (Bound::Unbounded, Bound::Unbounded) {
             return Err(BackendError::Unsupported);
         }
         // A shared lock is enough to keep a server out. NFS grants an exclusive lock only on a file that is open for
         // writing.
-        match self.0.try_lock_shared() {
+        match self.file.try_lock_shared() {
             Ok(()) => Ok(true),
             Err(TryLockError::WouldBlock) => Ok(false),
             Err(TryLockError::Error(error)) => Err(BackendError::Io(error)),
@@ -145,7 +156,7 @@ impl StorageBackend for ReadOnlyFile {
 
 /// A file, together with the blocks that redb has overwritten. These blocks exist only in memory.
 #[derive(Debug)]
-struct Overlay {
+pub(crate) struct Overlay {
     file: Box<dyn StorageBackend>,
     written: RwLock<Written>,
 }
@@ -159,7 +170,7 @@ struct Written {
 }
 
 impl Overlay {
-    fn new(file: Box<dyn StorageBackend>) -> io::Result<Self> {
+    pub(crate) fn new(file: Box<dyn StorageBackend>) -> io::Result<Self> {
         let length = file.len()?;
         let written = Written { length, visible_bytes: length, blocks: BTreeMap::new() };
         Ok(Self { file, written: RwLock::new(written) })

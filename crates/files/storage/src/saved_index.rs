@@ -36,6 +36,19 @@ impl RowKind {
         key[1..].copy_from_slice(&number.to_be_bytes());
         key
     }
+
+    /// Writes a row of this kind, and returns its size.
+    pub(crate) fn insert(
+        self,
+        write_txn: &WriteTransaction,
+        number: u64,
+        value: &[u8],
+    ) -> Result<u64, redb::Error> {
+        let key = self.key(number);
+        let stored = codec::encode_row(TABLE, &key, value);
+        write_txn.open_table(INDEX)?.insert(key.as_slice(), stored.as_slice())?;
+        Ok((key.len() + stored.len()) as u64)
+    }
 }
 
 impl IndexState {
@@ -66,11 +79,8 @@ impl IndexState {
         kind: RowKind,
         value: &[u8],
     ) -> Result<(), redb::Error> {
-        let key = kind.key(self.rows[kind as usize].end);
-        let stored = codec::encode_row(TABLE, &key, value);
-        write_txn.open_table(INDEX)?.insert(key.as_slice(), stored.as_slice())?;
+        self.bytes += kind.insert(write_txn, self.rows[kind as usize].end, value)?;
         self.rows[kind as usize].end += 1;
-        self.bytes += (key.len() + stored.len()) as u64;
         Ok(())
     }
 

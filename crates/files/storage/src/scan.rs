@@ -18,12 +18,9 @@ use std::{
     thread,
 };
 
-use etched_mvcc::{RawRecord, Revision, VisitPart};
+use etched_mvcc::{Revision, VisitPart};
 
-use crate::{
-    error::Result,
-    view::{GapCheck, View},
-};
+use crate::{codec::Bounds, error::Result, view::View};
 
 /// Number of main revisions that a thread claims at a time. It also bounds the work left to one thread after the others
 /// finish.
@@ -123,7 +120,7 @@ impl View {
         start: Revision,
         parts: &mut [&mut VisitPart<'_>],
     ) -> Result<Option<u64>> {
-        let (first, last) = self.first_and_last()?;
+        let Some(Bounds { first, last, .. }) = self.bounds()? else { return Ok(Some(0)) };
         let all = Range { claimed: first.main.max(start.main), until: last.main.saturating_add(1) };
         let plan = &WorkRanges::new(parts.len(), all);
         let read = thread::scope(|scope| {
@@ -165,10 +162,7 @@ impl View {
             let from = Revision::start_of(from).max(start);
             let until = Revision::start_of(until);
             let mut claimed = from.main;
-            let read = self.scan_with(GapCheck::ByCount, from, until, &mut |revision,
-                                                                            record: RawRecord<
-                '_,
-            >| {
+            let read = self.scan(from, until, &mut |revision, record| {
                 if revision.main >= claimed {
                     match plan.claim(thread, revision.main) {
                         Some(until) => claimed = until,

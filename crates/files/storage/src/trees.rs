@@ -8,7 +8,7 @@
 //! redb stores each page's checksum in its parent, but verifies the checksums only during a repair, which reads the
 //! whole file three times. A corrupt free list would let a later commit overwrite live records. A corrupt branch page
 //! would make lookups miss records that a full scan finds. This module therefore parses redb's file format 3 directly.
-//! It reads about 1% of a large file.
+//! It reads less than 1% of a large file.
 //!
 //! Invariant: a page is followed only after its checksum has matched. The walk therefore terminates whatever the file
 //! contains.
@@ -20,7 +20,7 @@ use std::io;
 use twox_hash::XxHash3_128;
 
 use crate::backend::StorageBackend;
-use crate::page_count::PageUsage;
+use crate::old_formats::RECORDS_TABLE;
 use crate::prefetch;
 
 /// Bytes of the smallest page.
@@ -51,21 +51,15 @@ const KEY_WIDTH: usize = 42;
 const VALUE_WIDTH: usize = 47;
 
 /// Page types, stored in the first byte of a page.
-const LEAF: u8 = 1;
+pub(crate) const LEAF: u8 = 1;
 const BRANCH: u8 = 2;
 
-/// The names of the records table, and of redb's table that lists the pages that only older readers still need.
-const RECORDS: &[u8] = b"key";
+/// The name of redb's table that lists the pages that only older readers still need.
 const UNREACHABLE_PAGES: &[u8] = b"data_pages_unreachable";
 /// The redb system tables that this module understands. Any other one, such as the savepoint table, may keep more pages
 /// in use.
 const KNOWN_TABLES: [&[u8]; 4] =
     [UNREACHABLE_PAGES, b"allocator_state", b"data_pages_allocated", b"system_pages_unreachable"];
-/// While counting pages, one pair of adjacent leaves is sampled per this many leaves of the records table.
-const SAMPLE_LEAVES: u64 = 127;
-/// After this many samples, the sampling interval grows with the leaf count. Each sample may wait for the disk, and the
-/// count blocks commits.
-const DENSE_SAMPLES: u64 = 128;
 
 /// Returns which of the two commit slots the header points to.
 pub(crate) fn commit_slot(header: &[u8]) -> Option<bool> {
@@ -74,7 +68,7 @@ pub(crate) fn commit_slot(header: &[u8]) -> Option<bool> {
 
 /// Verifies the trees of the last commit. If `allocator` is set, this includes redb's system tables, which matter only
 /// for writing. Passes the first block and the checksum of each page to `found`. While `is_cold` returns true, pages
-/// are prefetched with concurrent reads.
+/// are prefetched with concurrent reads. Returns whether the file has the table of records of an old format.
 ///
 /// # Errors
 /// [`io::ErrorKind::InvalidData`] for a damaged page; the errors of `file`.
@@ -83,7 +77,7 @@ pub(crate) fn verify(
     allocator: bool,
     is_cold: &dyn Fn() -> bool,
     found: &mut dyn FnMut(u64, PageChecksum),
-) -> io::Result<()> {
+) -> io::Result<bool> {
     let mut report_checksum = |page: Page| {
         if let Some(sum) = page.sum {
             found(page.offset / BLOCK as u64, sum);
@@ -95,7 +89,7 @@ pub(crate) fn verify(
         is_cold,
         &mut report_checksum,
     )
-    .map(drop)
+    .map(|walked| walked.has_old_format)
 }
 
 /// Returns one flag per block: whether the last checkpoint or a reader of an older commit needs it. Returns `None` if
@@ -105,49 +99,10 @@ pub(crate) fn used_blocks(file: &dyn StorageBackend) -> io::Result<Option<Vec<bo
     let mut mark = |page: Page| {
         used[page.offset as usize / BLOCK..][..page.bytes as usize / BLOCK].fill(true);
     };
-    Ok(walk_file(file, WalkScope::Everything, &|| false, &mut mark)?.then(|| {
+    Ok(walk_file(file, WalkScope::Everything, &|| false, &mut mark)?.is_complete.then(|| {
         used[0] = true;
         used
     }))
-}
-
-/// Counts the pages of our tables at the last checkpoint.
-pub(crate) fn count(file: &dyn StorageBackend) -> io::Result<PageUsage> {
-    let mut pages = PageUsage::default();
-    let mut leaves = 0_u64;
-    let mut before = None;
-    let mut sampled_at = 0;
-    walk_file(file, WalkScope::UserTables, &|| false, &mut |page| {
-        pages.bytes += page.bytes;
-        if page.has_records {
-            leaves += 1;
-            let distance = SAMPLE_LEAVES.max(sampled_at / DENSE_SAMPLES);
-            if let Some(before) = before.replace(page).filter(|_| leaves == sampled_at + distance) {
-                sampled_at = leaves;
-                pages.reclaimable +=
-                    distance * reclaimable_bytes(file, before, page).unwrap_or(0) as u64;
-            }
-        }
-    })?;
-    Ok(pages)
-}
-
-/// Returns how many bytes of `leaf` a defragmentation would fill with rows from `next`. Returns `None` on corruption,
-/// which other reads report.
-fn reclaimable_bytes(file: &dyn StorageBackend, leaf: Page, next: Page) -> Option<usize> {
-    let read = |page: Page| {
-        let mut bytes = vec![0; page.bytes as usize];
-        file.read(page.offset, &mut bytes).ok()?;
-        page.sum?.matches(&bytes).then_some(bytes)
-    };
-    let widths = leaf.sum?.widths;
-    let leaf = read(leaf)?;
-    let next = read(next)?;
-    let gap = leaf.len() - used_bytes(&leaf, widths)?;
-    let head = 4 + widths.key?;
-    let first_row = head + read_le::<4>(&next, 4)?.checked_sub(4 + head * key_count(&next))?;
-    // A row that spans several pages comes from an older format. Defragmentation splits such a row into parts.
-    Some(if leaf.len() > BLOCK { gap.saturating_sub(BLOCK / 2) } else { gap - gap % first_row })
 }
 
 /// Selects which pages a walk visits.
@@ -165,17 +120,23 @@ struct Page {
     offset: u64,
     bytes: u64,
     sum: Option<PageChecksum>,
-    /// Whether the page is a leaf of the records table, other than the first leaf.
-    has_records: bool,
 }
 
-/// Passes each page in scope to `found`. Returns false if the walk may have missed pages.
+/// What a walk has learned about the file.
+#[derive(Default)]
+struct Walked {
+    /// False if the walk may have missed pages.
+    is_complete: bool,
+    has_old_format: bool,
+}
+
+/// Passes each page in scope to `found`.
 fn walk_file(
     file: &dyn StorageBackend,
     extent: WalkScope,
     is_cold: &dyn Fn() -> bool,
     found: &mut dyn FnMut(Page),
-) -> io::Result<bool> {
+) -> io::Result<Walked> {
     let mut header = [0; BLOCK];
     let length = file.len()?;
     if length >= BLOCK as u64 {
@@ -183,7 +144,7 @@ fn walk_file(
     }
     if header[FLAGS] & TWO_PHASES == 0 {
         // redb either rejects such a file, or verifies all of it and rebuilds its free lists.
-        return Ok(false);
+        return Ok(Walked::default());
     }
     let count = |at| read_le::<4>(&header, at).expect("the field lies within the header") as u64;
     let head_pages = count(REGION_HEAD_PAGES);
@@ -192,17 +153,17 @@ fn walk_file(
     let is_known = header[FLAGS] & !(SECOND_COMMIT | NEEDS_RECOVERY) == TWO_PHASES
         && (commit[0], count(PAGE_BYTES), head_pages) == (FILE_FORMAT, BLOCK as u64, 0);
     if extent == WalkScope::Everything && !is_known {
-        return Ok(false);
+        return Ok(Walked::default());
     }
     let found = RefCell::new(found);
     let is_known = Cell::new(is_known);
     let trees =
         TreeWalker { file, length, head_pages, data_pages, extent, is_cold, found, is_known };
-    trees.tables(root(commit, USER_TABLES), Leaves::First(None))?;
+    let has_old_format = trees.tables(root(commit, USER_TABLES), Leaves::First(None))?;
     if extent != WalkScope::UserTables {
         trees.tables(root(commit, SYSTEM_TABLES), Leaves::All)?;
     }
-    Ok(trees.is_known.get())
+    Ok(Walked { is_complete: trees.is_known.get(), has_old_format })
 }
 
 /// A parent's reference to a child page.
@@ -292,11 +253,13 @@ struct TreeWalker<'f> {
 }
 
 impl TreeWalker<'_> {
-    /// Verifies a tree of tables, and each table in it.
-    fn tables(&self, tree: Option<Child>, leaves: Leaves) -> io::Result<()> {
-        let Some(tree) = tree else { return Ok(()) };
-        self.walk(tree, 0, (&[], Widths::default()), &mut Leaves::All, &mut |leaf| {
+    /// Verifies a tree of tables, and each table in it. Returns whether one of them belongs to an old format.
+    fn tables(&self, tree: Option<Child>, leaves: Leaves) -> io::Result<bool> {
+        let Some(tree) = tree else { return Ok(false) };
+        let mut has_old_format = false;
+        self.walk(tree, 0, Widths::default(), &mut Leaves::All, &mut |leaf| {
             for (name, table) in rows(leaf) {
+                has_old_format |= name == RECORDS_TABLE.as_bytes();
                 let Some(root) = root(table, TABLE_ROOT) else { continue };
                 let is_system = matches!(leaves, Leaves::All);
                 if table[0] != PLAIN_TABLE || is_system && !KNOWN_TABLES.contains(&name) {
@@ -310,7 +273,7 @@ impl TreeWalker<'_> {
                     true => self.listed_pages(leaf, widths),
                     false => Ok(()),
                 };
-                let walked = self.walk(root, 0, (name, widths), &mut { leaves }, &mut visit);
+                let walked = self.walk(root, 0, widths, &mut { leaves }, &mut visit);
                 // Ignore damage in the saved index, because the database is usable without it. The damaged page's
                 // checksum was passed to `found`, so any later read of that page fails.
                 if needs_all || name != crate::saved_index::TABLE.as_bytes() {
@@ -318,7 +281,8 @@ impl TreeWalker<'_> {
                 }
             }
             Ok(())
-        })
+        })?;
+        Ok(has_old_format)
     }
 
     /// Visits the pages listed in this leaf's values. Each value is a two-byte count followed by page numbers.
@@ -332,7 +296,7 @@ impl TreeWalker<'_> {
             for page in list.ok_or_else(corrupt)?.as_chunks().0 {
                 let (offset, bytes) =
                     self.locate(Child { page: u64::from_le_bytes(*page), checksum: 0 })?;
-                self.found.borrow_mut()(Page { offset, bytes, sum: None, has_records: false });
+                self.found.borrow_mut()(Page { offset, bytes, sum: None });
             }
             start = read_le::<4>(leaf, 4 + 4 * row).ok_or_else(corrupt)?;
         }
@@ -343,15 +307,14 @@ impl TreeWalker<'_> {
         &self,
         child: Child,
         depth: usize,
-        (table, widths): (&[u8], Widths),
+        widths: Widths,
         leaves: &mut Leaves,
         visit: &mut dyn FnMut(&[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
         let (offset, bytes) = self.locate(child)?;
         let is_skipped = matches!(*leaves, Leaves::First(Some(known)) if known == depth);
         let sum = PageChecksum::new(child, widths);
-        let has_records = is_skipped && table == RECORDS;
-        self.found.borrow_mut()(Page { offset, bytes, sum, has_records });
+        self.found.borrow_mut()(Page { offset, bytes, sum });
         if is_skipped {
             return Ok(());
         }
@@ -367,7 +330,7 @@ impl TreeWalker<'_> {
                 self.prefetch_children(&page);
             }
             return children(&page)
-                .try_for_each(|child| self.walk(child, depth + 1, (table, widths), leaves, visit));
+                .try_for_each(|child| self.walk(child, depth + 1, widths, leaves, visit));
         }
         if let Leaves::First(known) = leaves {
             *known = Some(depth);

@@ -7,8 +7,9 @@ use bytes::Bytes;
 use etched_mvcc::{Record, Revision};
 use etched_proto::raftpb::ConfState;
 
-/// The newest file format that this version can read, and the one it writes. The first commit upgrades an older file.
-pub const FORMAT_VERSION: u32 = 3;
+/// The newest file format that this version can read, and the one it writes. Opening an older file for writing
+/// converts it.
+pub const FORMAT_VERSION: u32 = 4;
 
 /// The position up to which the log is applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -78,6 +79,9 @@ impl Table {
     }
 }
 
+/// The table, the key and the new value of a row. `None` deletes the row.
+pub(crate) type RowChange = (Table, Bytes, Option<Bytes>);
+
 /// All changes between two raft log indexes, written atomically.
 ///
 /// Readers never see a partial commit. A commit without records, removals or rows only updates `applied`.
@@ -102,7 +106,7 @@ pub struct Commit {
     pub reserved_bytes: u64,
 }
 
-/// Per-record overhead in bytes: revision, checksum, flags and the offset in the page.
+/// Per-record overhead in bytes: checksum, flags, and the entry with its share of a page.
 pub(crate) const RECORD_HEAD_BYTES: u64 = 25;
 
 impl Commit {
@@ -165,7 +169,7 @@ pub struct OpenedState {
     pub conf_state: Option<ConfState>,
     /// Row counts, verified against the tables.
     pub counts: Counts,
-    /// The format version found in the file.
+    /// The format version found in the file, before any conversion.
     pub format: u32,
 }
 
@@ -178,15 +182,39 @@ pub struct Sizes {
     /// value is raised to at least `live_bytes`, because the operating system allocates space for a commit only at
     /// writeback.
     pub file_bytes: u64,
-    /// Bytes of the pages in use. This is `dbSizeInUse` in Status.
+    /// The size that the file would have after a defragmentation. This is `dbSizeInUse` in Status, and counts for the
+    /// quota. It does not depend on where the rows lie, so all members get the same result.
     pub live_bytes: u64,
-    /// The part of `live_bytes` that would remain after defragmentation.
-    pub copy_bytes: u64,
-    /// The part of `live_bytes` that the rows would need in densely packed pages.
-    pub row_bytes: u64,
-    /// The sum of [`Commit::record_bytes`] over all commits since the file was opened, up to the commit that these
-    /// sizes describe.
+    /// The bytes of removed records that the cleaner has not freed yet. They are not part of `live_bytes`.
+    pub dead_bytes: u64,
+    /// The work of all commits up to the one that these sizes describe.
+    pub activity: Activity,
+}
+
+/// Byte counts that grow from the time the file is opened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Activity {
+    /// The sum of [`Commit::record_bytes`].
     pub received_bytes: u64,
+    /// The stored size of the records and rows that were added, removed or rewritten.
+    pub changed_bytes: u64,
+    /// The size of the live records that the cleaner has rewritten.
+    pub cleaned_bytes: u64,
+    /// The size of the deleted blocks. Their space can be reused only after two checkpoints.
+    pub freed_bytes: u64,
+}
+
+/// What the conversion of a file to the current format needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ConversionNeeds {
+    /// The format version of the file.
+    pub format: u32,
+    /// The bytes to copy.
+    pub data_bytes: u64,
+    /// The free space that the conversion needs.
+    pub needed_bytes: u64,
+    /// The free space on the file's volume.
+    pub available_bytes: u64,
 }
 
 /// Progress of a page check.
@@ -236,6 +264,9 @@ pub struct Options {
     /// [unclosed](crate::is_unclosed) while a rejected commit is missing from it. A file that was already unclosed when
     /// it was opened remains so until its applied index reaches [the end of the log](crate::Storage::set_log_end).
     pub has_log: bool,
+    /// The quota of the live bytes. Dead records leave room below it, because etcd's alerts compare it with the size of
+    /// the file. Default none.
+    pub quota_bytes: Option<u64>,
     /// The limits for filling a new file from a snapshot or from etcd's database. Default [`FillLimits::DEFAULT`].
     pub fill: FillLimits,
 }
@@ -298,6 +329,7 @@ impl Default for Options {
             survives_full_disk: false,
             margin_file: None,
             has_log: false,
+            quota_bytes: None,
             fill: FillLimits::DEFAULT,
         }
     }

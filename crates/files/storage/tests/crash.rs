@@ -5,10 +5,11 @@ mod common;
 
 use std::ops::ControlFlow;
 
+use common::old_format::downgraded;
 use common::{MemMedium, Model, Step, Workload, write_at};
 use etched_fuzz::Rng;
 use etched_mvcc::{RawRecord, Revision, SavedIndex};
-use etched_storage::{Durability, IndexStatus, Storage};
+use etched_storage::{Durability, FillLimits, IndexStatus, Margin, Options, Storage};
 
 /// A commit and its position among the disk operations.
 struct Written {
@@ -67,6 +68,10 @@ impl Replayed {
             Surviving::Some(_) if random.below(2) == 0 => self.durable,
             Surviving::Some(_) => self.main,
         }?;
+        Some(self.crash_file(id, surviving, &mut random))
+    }
+
+    fn crash_file(&self, id: usize, surviving: Surviving, random: &mut Rng) -> Vec<u8> {
         let mut file = self.synced[id].clone();
         for step in &self.unsynced[id] {
             let keep = match surviving {
@@ -89,7 +94,7 @@ impl Replayed {
                 _ => {}
             }
         }
-        Some(file)
+        file
     }
 }
 
@@ -109,6 +114,7 @@ fn run(seed: u64) -> (Vec<Step>, Vec<Written>) {
     let created =
         Written { from: 0, until: medium.steps(), durable: true, after: workload.model.clone() };
     written.push(created);
+    let mut cleanings = 0;
     for round in 0..8 {
         let durable = round % 3 == 2;
         if round == 5 {
@@ -124,7 +130,9 @@ fn run(seed: u64) -> (Vec<Step>, Vec<Written>) {
         storage.commit(&commit, durability).expect("the disk has space");
         let after = workload.model.clone();
         written.push(Written { from, until: medium.steps(), durable, after });
+        cleanings += u32::from(storage.clean(0, Margin::None).expect("the disk has space"));
     }
+    assert!(cleanings > 0, "seed {seed} never cleans");
     // Dropping the store with buffered commits must change nothing, so crashes are simulated during the drop too.
     drop(storage);
     let steps = medium.disk().steps.clone();
@@ -281,6 +289,46 @@ fn check(replayed: &Replayed, surviving: Surviving, done: usize, written: &[Writ
         assert_eq!(revisions_of(&index), revisions, "after step {done}, {surviving:?} kept");
     }
     true
+}
+
+#[test]
+fn conversion_survives_a_crash_at_any_step_and_resumes() {
+    let medium = MemMedium::default();
+    let mut workload = Workload::new(3);
+    workload.fill(&medium.open().unwrap().0, 2, 60);
+    let old = downgraded(&medium.main_bytes(), &workload.model);
+    let fill = FillLimits { commit_bytes: 12_000, sync_bytes: 20_000, ..FillLimits::SMALL };
+    let options = Options { fill, ..Options::default() };
+    let medium = MemMedium::with_main(old.clone());
+    drop(medium.open_with(options.clone()).unwrap());
+    let steps = medium.disk().steps.clone();
+    let mut replayed = Replayed {
+        synced: vec![old.clone()],
+        unsynced: vec![Vec::new()],
+        durable: Some(0),
+        main: Some(0),
+        copy: None,
+    };
+    let mut steps_to_finish = Vec::new();
+    for (done, step) in (1..).zip(&steps) {
+        replayed.replay_step(step);
+        assert!(replayed.synced[0] == old && replayed.unsynced[0].is_empty());
+        for surviving in [Surviving::Nothing, Surviving::Everything, Surviving::Some(done)] {
+            let mut medium = MemMedium::with_main(replayed.crash(surviving).unwrap());
+            if let Some(id) = replayed.copy {
+                medium = medium.with_copy(replayed.crash_file(id, surviving, &mut Rng::new(done)));
+            }
+            let opened = medium.open_with(options.clone());
+            let (storage, _) =
+                opened.unwrap_or_else(|error| panic!("{done}, {surviving:?}: {error}"));
+            workload.model.expect(&storage);
+            if replayed.copy.is_some() {
+                steps_to_finish.push(medium.steps());
+            }
+        }
+    }
+    let fewest = steps_to_finish.into_iter().min().unwrap();
+    assert!(fewest < steps.len() * 2 / 3, "{fewest} of {} steps were repeated", steps.len());
 }
 
 #[test]

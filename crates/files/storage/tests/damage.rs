@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use common::old_format::downgraded;
 use common::{MemMedium, Model, Workload, scan};
 use etched_mvcc::Revision;
 use etched_storage::{Commit, Durability, Error, Storage};
@@ -194,8 +195,7 @@ fn page_check_detects_bit_flip_in_any_record_page_despite_cache() {
     check(&storage).unwrap();
     let bytes = medium.main_bytes();
     let main = medium.disk().main.unwrap();
-    let pages: Vec<_> =
-        pages_of(&bytes, 1).filter(|at| has_records(&bytes[*at..], &model)).collect();
+    let pages: Vec<_> = pages_of(&bytes, 1).filter(|at| has_records(&bytes[*at..])).collect();
     assert!(pages.len() > 10);
     for page in pages {
         medium.disk().files[main][page + 100] ^= 1;
@@ -212,8 +212,7 @@ fn leaf_with_lost_row_fails_first_read_and_page_check() {
     let medium = MemMedium::with_main(bytes);
     medium.open().unwrap().0.defragment().unwrap();
     let bytes = medium.main_bytes();
-    let pages: Vec<_> =
-        pages_of(&bytes, 1).filter(|at| has_records(&bytes[*at..], &model)).collect();
+    let pages: Vec<_> = pages_of(&bytes, 1).filter(|at| has_records(&bytes[*at..])).collect();
     assert!(pages.len() > 10);
     for page in pages {
         let medium = MemMedium::with_main(bytes.clone());
@@ -278,7 +277,8 @@ fn writing_to_corrupt_file_never_returns_wrong_data() {
 fn with_branches() -> (Vec<u8>, Model) {
     let (medium, mut workload) = filled();
     let (storage, _) = medium.open().expect("an intact file opens");
-    workload.fill(&storage, 3, 60);
+    workload.fill(&storage, 2, 60);
+    workload.fill(&storage, 1, 600);
     // The open view prevents redb from freeing the pages that these commits replace.
     let view = storage.view();
     storage.commit(&workload.commit(5), Durability::Checkpoint).expect("an intact file opens");
@@ -296,8 +296,14 @@ fn pages_of(bytes: &[u8], kind: u8) -> impl Iterator<Item = usize> {
         .filter(move |page| bytes[*page] == kind && matches!(bytes[page + 1], 0 | 0xff))
 }
 
-/// Returns whether a leaf belongs to the records table, whose keys are revisions.
-fn has_records(leaf: &[u8], model: &Model) -> bool {
+/// Returns whether a leaf is a block of records, whose only value fills its pages.
+fn has_records(leaf: &[u8]) -> bool {
+    let end = u32::from_le_bytes([leaf[4], leaf[5], leaf[6], leaf[7]]);
+    leaf[2..4] == [1, 0] && end >= 4096 && end.is_power_of_two()
+}
+
+/// Returns whether a leaf holds records in format 3, whose keys are revisions.
+fn has_old_records(leaf: &[u8], model: &Model) -> bool {
     let count = usize::from(u16::from_le_bytes([leaf[2], leaf[3]]));
     let main = leaf
         .get(4 + 4 * count..)
@@ -309,7 +315,7 @@ fn has_records(leaf: &[u8], model: &Model) -> bool {
 #[test]
 fn undetected_metadata_bit_flip_loses_no_records_later() {
     let (bytes, model) = with_branches();
-    let leaves = pages_of(&bytes, 1).filter(|page| !has_records(&bytes[*page..], &model));
+    let leaves = pages_of(&bytes, 1).filter(|page| !has_records(&bytes[*page..]));
     let pages = leaves.chain(pages_of(&bytes, 2));
     let in_pages = pages.flat_map(|page| [26, 90].map(|offset| page + offset));
     let offsets: Vec<usize> = (9..32).chain(in_pages).collect();
@@ -361,9 +367,10 @@ fn read_only_open_reads_records_despite_corrupt_freed_page_list() {
 }
 
 #[test]
-fn scan_over_misplaced_leaf_never_skips_records_silently() {
+fn scan_over_misplaced_leaf_of_an_old_format_never_skips_records_silently() {
     let (bytes, model) = with_branches();
-    let is_small = |page: &usize| bytes[page + 2] > 1 && has_records(&bytes[*page..], &model);
+    let bytes = downgraded(&bytes, &model);
+    let is_small = |page: &usize| bytes[page + 2] > 1 && has_old_records(&bytes[*page..], &model);
     let leaves: Vec<usize> = pages_of(&bytes, 1).filter(is_small).collect();
     let keys: Vec<Revision> = model.records.keys().copied().collect();
     let mut failed = 0;

@@ -1,6 +1,8 @@
 //! What a commit, a read, a reopen and a defragmentation do, on real files and in memory.
 
+mod blocks;
 mod common;
+mod conversion;
 mod space;
 
 use std::{
@@ -16,12 +18,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use common::{MemMedium, Step, Workload, scan, scanned};
+use common::old_format::{edit, set_format_version};
+use common::{MemMedium, Step, Workload, page_bytes, scan, scanned};
 use etched_fuzz::Rng;
-use etched_mvcc::{RawRecord, Record, Records, Revision, VisitPart};
+use etched_mvcc::{RawRecord, Record, Records, Revision, SavedIndex, VisitPart};
 use etched_storage::{
-    Applied, Commit, Durability, Error, FORMAT_VERSION, Margin, Options, Storage, Table,
-    record_bytes,
+    Applied, Commit, Durability, Error, FORMAT_VERSION, FillLimits, Margin, Options, Storage,
+    Table, record_bytes,
 };
 use redb::TableDefinition;
 
@@ -123,32 +126,6 @@ fn parallel_scan_visits_every_record_once() {
     check::<1>(&storage, &commit);
     check::<2>(&storage, &commit);
     check::<5>(&storage, &commit);
-}
-
-#[test]
-fn sparse_reads_skip_pages_between_requested_records() {
-    for (length, gap) in [(5000, 20), (5000, 2), (1500, 19), (100, 20), (100, 3), (100, 1)] {
-        let medium = MemMedium::default();
-        let (storage, _) = medium.open().unwrap();
-        let mut commit = at(1);
-        let bytes = |main: i64| Bytes::from(vec![main as u8; length]);
-        let record =
-            |main| (Revision::start_of(main), Record { tombstone: false, bytes: bytes(main) });
-        commit.records.extend((2..2000).map(record));
-        storage.commit(&commit, Durability::Checkpoint).unwrap();
-        drop(storage);
-        let (storage, _) = medium.open().unwrap();
-        let before = medium.disk().read;
-        let wanted: Vec<Revision> = (2..2000).step_by(gap).map(Revision::start_of).collect();
-        let mut found = Vec::new();
-        Records::get_many(&storage, &wanted, &mut found).unwrap();
-        let expected = wanted.iter().map(|at| Some(record(at.main).1));
-        assert!(found.into_iter().eq(expected), "{length} bytes, each {gap}th");
-        let read = medium.disk().read - before;
-        // One or two pages per record, plus the branch pages above them.
-        let max = wanted.len() * length.next_multiple_of(4096) * 3 / 2 + (128 << 10);
-        assert!(read <= max, "{length} bytes, each {gap}th: {read} bytes were read, not {max}");
-    }
 }
 
 #[test]
@@ -283,29 +260,33 @@ fn store_with(records: &[(Revision, Record)]) -> (MemMedium, Storage) {
 }
 
 #[test]
-fn pages_stay_full_when_half_of_the_records_are_removed() {
+fn cleaning_a_nearly_full_volume_leaves_no_more_pages_than_a_new_file_has() {
     let mut random = Rng::new(7);
     for length in [100, 1000, 1500] {
-        let records = noise(std::iter::repeat_n(length, (1 << 20) / length));
+        let records = noise(std::iter::repeat_n(length, (2 << 20) / length));
         let (gone, kept): (Vec<_>, Vec<_>) =
             records.iter().cloned().partition(|_| random.chance(50));
-        let (_, storage) = store_with(&records);
+        let (medium, storage) = store_with(&records);
         let removed = gone.iter().map(|(revision, _)| *revision).collect();
-        storage.commit(&Commit { removed, ..at(2) }, Durability::Checkpoint).unwrap();
-        let pages = storage.count_pages().unwrap().unwrap();
-        let min = store_with(&kept).1.count_pages().unwrap().unwrap();
+        storage.commit(&Commit { removed, ..at(2) }, Durability::Buffered).unwrap();
+        medium.disk().total = 256 << 20;
+        medium.disk().available = Some(90 << 20);
+        blocks::clean_all(&storage);
+        storage.commit(&at(2), Durability::Checkpoint).unwrap();
+        let pages = page_bytes(&medium);
+        let min = page_bytes(&store_with(&kept).0);
         assert!(pages <= min + min / 20, "{length}: {pages} for {min}");
     }
 }
 
 #[test]
-fn removal_writes_at_most_one_page_per_record() {
+fn removal_writes_only_its_marks() {
     for (length, step) in [(100, 30), (100, 100), (1000, 8), (1000, 12), (1500, 7), (3000, 4)] {
         let records = noise(std::iter::repeat_n(length, (2 << 20) / length));
         let (medium, storage) = store_with(&records);
         let removed: Vec<_> = records.iter().step_by(step).map(|(at, _)| *at).collect();
-        // Allow extra pages for branches, the state row and redb's system tables.
-        let max = removed.len() + 32;
+        // The marks, the state row and redb's system tables.
+        let max = 16;
         medium.disk().steps.clear();
         storage.commit(&Commit { removed, ..at(2) }, Durability::Checkpoint).unwrap();
         let mut pages = BTreeSet::new();
@@ -392,22 +373,6 @@ fn invalid_path_gives_one_line_error_with_path() {
     }
 }
 
-/// Overwrites the format version in a file.
-fn set_format_version(path: &Path, format: u32) {
-    let internal: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("etched");
-    let db = redb::Database::open(path).expect("the file is not in use");
-    let write_txn = db.begin_write().expect("the file is writable");
-    let version = format.to_le_bytes();
-    let crc = crc32c::crc32c(b"etched");
-    let crc = crc32c::crc32c_append(crc, &6_u64.to_le_bytes());
-    let crc = crc32c::crc32c_append(crc32c::crc32c_append(crc, b"format"), &version);
-    let value = [&crc.to_le_bytes()[..], &version].concat();
-    let mut table = write_txn.open_table(internal).expect("the table exists");
-    table.insert(b"format".as_slice(), value.as_slice()).expect("the disk has space");
-    drop(table);
-    write_txn.commit().expect("the disk has space");
-}
-
 #[test]
 fn newer_format_is_rejected_with_upgrade_hint() {
     let directory = tempfile::tempdir().unwrap();
@@ -415,29 +380,8 @@ fn newer_format_is_rejected_with_upgrade_hint() {
     drop(open(&path));
     set_format_version(&path, FORMAT_VERSION + 1);
     let error = Storage::open(&path, Options::default()).unwrap_err();
-    assert!(matches!(error, Error::TooNew { found: 4, known: 3, .. }), "{error}");
+    assert!(matches!(error, Error::TooNew { found: 5, known: 4, .. }), "{error}");
     assert!(error.to_string().contains("start a newer etched"));
-}
-
-#[test]
-fn format_1_file_is_upgraded_on_first_commit() {
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("db");
-    drop(open(&path));
-    set_format_version(&path, 1);
-    let (storage, opened_state) = open(&path);
-    assert_eq!(opened_state.format, 1);
-    drop(storage);
-    let (storage, opened_state) = open(&path);
-    assert_eq!(opened_state.format, 1, "nothing was written");
-    let mut commit = at(1);
-    let large = Record { tombstone: false, bytes: "value ".repeat(1000).into() };
-    commit.records.push((Revision { main: 2, sub: 0 }, large.clone()));
-    storage.commit(&commit, Durability::Checkpoint).unwrap();
-    drop(storage);
-    let (storage, opened_state) = open(&path);
-    assert_eq!(opened_state.format, FORMAT_VERSION);
-    assert_eq!(storage.view().get(Revision { main: 2, sub: 0 }).unwrap(), Some(large));
 }
 
 #[test]
@@ -480,19 +424,18 @@ fn noise(lengths: impl Iterator<Item = usize>) -> Vec<(Revision, Record)> {
 #[test]
 fn multi_page_records_have_little_space_overhead() {
     for length in [4150, 5000, 10_300, 33_000, 100_000, 262_200, 1 << 20] {
-        let (storage, _) = MemMedium::default().open().unwrap();
+        let medium = MemMedium::default();
+        let (storage, _) = medium.open().unwrap();
         let records = noise(std::iter::repeat_n(length, (2 << 20) / length));
         let bytes = records.len() * length;
         let revisions = records.iter().map(|(at, _)| *at);
         let revisions: Vec<Revision> = revisions.collect();
         storage.commit(&Commit { records, ..at(1) }, Durability::Checkpoint).unwrap();
-        let pages =
-            storage.count_pages().unwrap().expect("the last commit was a checkpoint") as usize;
+        let pages = page_bytes(&medium) as usize;
         assert!((bytes..bytes + bytes / 4).contains(&pages), "{length}: {pages} for {bytes}");
         storage.remove_records(&revisions).unwrap();
-        assert_eq!(storage.count_pages().unwrap(), None);
         storage.commit(&at(2), Durability::Checkpoint).unwrap();
-        assert!(storage.count_pages().unwrap() < Some(20_000), "{length}: parts are left");
+        assert!(page_bytes(&medium) < 20_000, "{length}: blocks are left");
         assert!(storage.sizes().unwrap().live_bytes < 100_000);
     }
 }
@@ -516,30 +459,6 @@ fn records_near_page_size_round_trip_on_all_read_paths() {
         }
         assert!(scan(&storage, Revision::default(), Revision::start_of(1000)).unwrap() == records);
         storage.defragment().unwrap();
-    }
-}
-
-#[test]
-fn missing_or_swapped_record_part_is_reported_as_damage() {
-    for is_missing in [true, false] {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("db");
-        let commit = Commit { records: noise([5000; 2].into_iter()), ..at(1) };
-        open(&path).0.commit(&commit, Durability::Checkpoint).unwrap();
-        let db = redb::Database::open(&path).unwrap();
-        let write_txn = db.begin_write().unwrap();
-        let parts: TableDefinition<'_, &[u8; 18], &[u8]> = TableDefinition::new("key_parts");
-        let mut parts = write_txn.open_table(parts).unwrap();
-        let key = *parts.pop_first().unwrap().unwrap().0.value();
-        if !is_missing {
-            let other = parts.pop_first().unwrap().unwrap().1.value().to_vec();
-            parts.insert(&key, other.as_slice()).unwrap();
-        }
-        drop(parts);
-        write_txn.commit().unwrap();
-        drop(db);
-        let error = open(&path).0.view().get(Revision::start_of(2)).unwrap_err();
-        assert!(matches!(error, Error::Damaged { .. }), "{error}");
     }
 }
 
@@ -725,7 +644,7 @@ fn estimated_record_size_is_an_upper_bound_on_disk_usage() {
         let (storage, _) = medium.open().unwrap();
         // Every file has some overhead pages that hold no records.
         storage.commit(&at(1), Durability::Checkpoint).unwrap();
-        let before = storage.count_pages().unwrap().unwrap();
+        let before = page_bytes(&medium);
         let records = (1..=(1 << 20) / length as i64).map(|main| {
             let bytes = std::iter::repeat_with(|| random.next_u64() as u8).take(length).collect();
             (Revision { main, sub: 0 }, Record { tombstone: false, bytes })
@@ -733,7 +652,7 @@ fn estimated_record_size_is_an_upper_bound_on_disk_usage() {
         let commit = Commit { records: records.collect(), ..at(2) };
         storage.commit(&commit, Durability::Checkpoint).unwrap();
         storage.commit(&at(3), Durability::Checkpoint).unwrap();
-        let added = storage.count_pages().unwrap().unwrap() - before;
+        let added = page_bytes(&medium) - before;
         let known = commit.records.len() as u64 * record_bytes(length);
         assert!((added..added * 3 / 2).contains(&known), "{length}: {known}, took {added}");
     }

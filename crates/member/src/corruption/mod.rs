@@ -361,9 +361,6 @@ mod tests {
             }
         });
         let parts = member();
-        // Count the pages now. Otherwise the flusher would count them later, and would detect the damage before the
-        // check does.
-        parts.state.store.count_pages().expect("the file is intact");
         let mut bytes = disk.read(DB.as_ref()).expect("the database file exists");
         for key in 0..40_u64 {
             // Damage more values than the cache holds, so that some of them must be read from the file again.

@@ -10,6 +10,7 @@
 //! time. Reads never trigger a sync, although redb sometimes writes dirty pages to make room in its cache for a read.
 //! [`write_behind`] syncs its own data. On devices with paced writeback, early syncs happen between transactions.
 
+mod positions;
 mod unchanged;
 mod volume;
 mod write_behind;
@@ -23,6 +24,8 @@ use std::{
     },
 };
 
+use positions::Positions;
+pub(crate) use positions::{BLOCK_HEAD_BYTES, BLOCK_PAGE_BYTES, BlockKey};
 pub(crate) use unchanged::UnchangedPages;
 pub(crate) use volume::VolumeFile;
 use write_behind::WriteBehind;
@@ -86,6 +89,7 @@ pub(crate) struct ChecksummedBackend {
     inner: Arc<VolumeFile>,
     sums: Arc<RwLock<Vec<AtomicU32>>>,
     unchanged: Arc<UnchangedPages>,
+    positions: Arc<Positions>,
     writes_stopped: Arc<AtomicBool>,
     /// Set once a sync has failed. The kernel then marks the unwritten pages clean, so the next sync would wrongly
     /// succeed. redb itself does not remember a failure that occurs while it evicts dirty pages during a read.
@@ -118,6 +122,7 @@ impl ChecksummedBackend {
             inner: Arc::new(VolumeFile::new(inner, options.survives_full_disk)),
             sums: options.checksums.clone().unwrap_or_default().0,
             unchanged: Arc::new(unchanged),
+            positions: Arc::default(),
             writes_stopped,
             sync_failed: Arc::default(),
             unsynced: Arc::default(),
@@ -130,7 +135,9 @@ impl ChecksummedBackend {
         let unchanged = Arc::clone(&self.unchanged);
         let sync_failed = Arc::clone(&self.sync_failed);
         let unsynced = Arc::clone(&self.unsynced);
-        PageChecker { medium: Arc::downgrade(&self.inner), sums, unchanged, sync_failed, unsynced }
+        let positions = Arc::clone(&self.positions);
+        let medium = Arc::downgrade(&self.inner);
+        PageChecker { medium, sums, unchanged, positions, sync_failed, unsynced }
     }
 
     fn check_open(&self) -> io::Result<()> {
@@ -155,6 +162,25 @@ impl ChecksummedBackend {
         })
     }
 
+    fn read_verified(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        let block = offset / BLOCK as u64;
+        let page = self.unchanged.at(block).filter(|_| offset.is_multiple_of(BLOCK as u64));
+        if let Some(page) = page.filter(|page| page.bytes() == out.len()) {
+            self.read_medium(offset, out)?;
+            return if page.matches(out) { Ok(()) } else { Err(damaged(block)) };
+        }
+        self.grow_to((offset + out.len() as u64).div_ceil(BLOCK as u64));
+        let mut mismatch = None;
+        for _ in 0..ATTEMPTS {
+            self.read_medium(offset, out)?;
+            mismatch = self.first_mismatch(offset, out);
+            if mismatch.is_none() {
+                return Ok(());
+            }
+        }
+        Err(damaged(mismatch.unwrap_or_default()))
+    }
+
     /// Returns the first block in `bytes` that does not match its checksum. `bytes` was read at `offset`.
     fn first_mismatch(&self, offset: u64, bytes: &[u8]) -> Option<u64> {
         let sums = self.sums.read().unwrap_or_else(PoisonError::into_inner);
@@ -175,6 +201,7 @@ impl ChecksummedBackend {
     }
 
     fn invalidate(&self, offset: u64, length: usize) {
+        self.positions.forget(offset, offset + length as u64);
         let end = (offset + length as u64).div_ceil(BLOCK as u64);
         self.unchanged.invalidate(offset / BLOCK as u64..end);
         self.grow_to(end);
@@ -199,6 +226,7 @@ pub(crate) struct PageChecker {
     medium: Weak<VolumeFile>,
     sums: Arc<RwLock<Vec<AtomicU32>>>,
     unchanged: Arc<UnchangedPages>,
+    positions: Arc<Positions>,
     sync_failed: Arc<AtomicBool>,
     unsynced: Arc<AtomicUsize>,
 }
@@ -211,6 +239,15 @@ impl PageChecker {
         }
         self.unsynced.store(0, Ordering::Relaxed);
         self.medium()?.sync_data().inspect_err(|_| self.sync_failed.store(true, Ordering::Release))
+    }
+
+    /// Reads bytes of a block of records from the file, without verification. Returns false if the block's position is
+    /// unknown, or the read fails.
+    pub(crate) fn read_in_block(&self, key: &BlockKey, offset: usize, out: &mut [u8]) -> bool {
+        let Some(start) = self.positions.get(key) else { return false };
+        let read = self.medium().and_then(|medium| medium.read(start + offset as u64, out));
+        // If redb has moved the block, its old page may have been overwritten during the read.
+        read.is_ok() && self.positions.get(key) == Some(start)
     }
 
     /// Fills `buffer` without verification, starting at the first block at or after `offset` that has a known checksum.
@@ -327,26 +364,14 @@ impl StorageBackend for ChecksummedBackend {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let block = offset / BLOCK as u64;
-        let page = self.unchanged.at(block).filter(|_| offset.is_multiple_of(BLOCK as u64));
-        if let Some(page) = page.filter(|page| page.bytes() == out.len()) {
-            self.read_medium(offset, out)?;
-            return if page.matches(out) { Ok(()) } else { Err(damaged(block)) };
-        }
-        self.grow_to((offset + out.len() as u64).div_ceil(BLOCK as u64));
-        let mut mismatch = None;
-        for _ in 0..ATTEMPTS {
-            self.read_medium(offset, out)?;
-            mismatch = self.first_mismatch(offset, out);
-            if mismatch.is_none() {
-                return Ok(());
-            }
-        }
-        Err(damaged(mismatch.unwrap_or_default()))
+        self.read_verified(offset, out)?;
+        self.positions.note(offset, out);
+        Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.check_open()?;
+        self.positions.forget(len, u64::MAX);
         self.unchanged.invalidate(len / BLOCK as u64..u64::MAX);
         let mut sums = self.sums.write().unwrap_or_else(PoisonError::into_inner);
         sums.truncate(usize::try_from(len / BLOCK as u64).unwrap_or(usize::MAX));
@@ -366,6 +391,7 @@ impl StorageBackend for ChecksummedBackend {
         self.invalidate(offset, data.len());
         self.inner.write(offset, data)?;
         self.record_checksums(offset, data);
+        self.positions.note(offset, data);
         let before = self.unsynced.fetch_add(data.len(), Ordering::Relaxed);
         let limit = SYNC_INTERVAL.get().bytes(self.unsynced_max);
         let due = before.saturating_add(data.len()) >= limit && IS_WRITER.get();

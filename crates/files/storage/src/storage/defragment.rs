@@ -14,28 +14,26 @@
 //! after the rename, the file holds the state of the last step, as after a checkpoint.
 
 use std::{
-    ops::{ControlFlow, Range},
     sync::{Arc, MutexGuard, PoisonError},
     thread,
 };
 
-use bytes::Bytes;
 use etched_failpoints::{Failpoint, hit};
 use etched_mvcc::Revision;
 
-use super::{Storage, Writer, space};
+use super::copy::{RecordBatch, all_rows};
+use super::space::{self, CopySpace};
+use super::{Storage, Writer};
 use crate::{
+    blocks::SpanWriter,
     codec::FileState,
-    encoded::NewRecord,
     error::{Error, Result},
-    file::{OpenFile, append_records, change_rows, put_state},
+    file::{OpenFile, change_rows, put_state},
     guard::ErrorGuard,
-    page_count::PageCount,
     pages::{SyncInterval, with_sync_interval},
-    removal::remove_records,
     retired::RetiredFile,
-    types::{Durability, Table},
-    view::{GapCheck, View},
+    types::{Durability, RowChange},
+    view::View,
 };
 
 /// The number and the size of the batches that [`Defragmentation::step_quickly`] copies.
@@ -47,20 +45,12 @@ const CHECKPOINT_BYTES: u64 = 12 << 20;
 /// Each checkpoint writes a few bits per page of the file, so checkpoints are also at least 1/n of the copy's size
 /// apart.
 const CHECKPOINT_DIVISOR: u64 = 256;
-/// Size of a copy that contains no rows.
-const EMPTY_COPY_BYTES: u64 = 20 * 4096;
-
-/// The disk space for a copy, in bytes.
-struct CopySpace {
-    needed: u64,
-    available: u64,
-}
 
 /// The removals and changed rows of all commits since the last step of the copy.
 #[derive(Debug, Default)]
 pub(crate) struct Journal {
     pub(crate) removed: Vec<Revision>,
-    pub(crate) rows: Vec<(Table, Bytes, Option<Bytes>)>,
+    pub(crate) rows: Vec<RowChange>,
 }
 
 /// A defragmentation in progress. Dropping it early leaves the database file unchanged.
@@ -80,13 +70,6 @@ pub struct Defragmentation<'s> {
     /// Whether the copy has replaced the main file, in which case it must not be removed.
     installed: bool,
     _copy_lock: MutexGuard<'s, ()>,
-}
-
-/// Records that are being copied.
-#[derive(Default)]
-struct RecordBatch {
-    bytes: Vec<u8>,
-    spans: Vec<(Revision, bool, Range<usize>)>,
 }
 
 /// Maximum number of syncs of the copy before commits are blocked.
@@ -144,9 +127,6 @@ impl Storage {
     /// As [`Self::begin_defragment`].
     pub fn check_space_for_copy(&self) -> Result<()> {
         self.check()?;
-        if self.uncounted_bytes() > 0 {
-            self.count_pages()?;
-        }
         let CopySpace { needed, available } = self.needed_and_available(0)?;
         space::SpaceManager { storage: self, writer: &mut self.writer() }
             .release_for_copy(needed, needed.saturating_sub(available))?;
@@ -171,21 +151,7 @@ impl Storage {
     }
 
     fn needed_and_available(&self, copied: u64) -> Result<CopySpace> {
-        let view = self.view();
-        let space = self
-            .medium
-            .space()
-            .map_err(|error| view.guard().nonfatal_io("ask for the free space", error))?;
-        let (rows, pages) = view.rows_and_pages();
-        let copy_bytes = pages.after_defragment(rows) + EMPTY_COPY_BYTES;
-        let remaining = copy_bytes
-            .saturating_sub((copy_bytes as f64 * copied as f64 / rows.max(1) as f64) as u64);
-        let left = space::free_after_copy(&space, copy_bytes);
-        // Allow for pages in the copy's write buffer and for the inaccuracy of the estimate.
-        let more = remaining / 8 + copy_bytes.min(self.options.cache_bytes as u64 / 2);
-        // The space reserved by the margin file is not available to the copy.
-        let needed = remaining + more + left.max(self.medium.reserved());
-        Ok(CopySpace { needed, available: space.available })
+        space::for_copy(&*self.medium, &self.options, &self.view(), copied)
     }
 }
 
@@ -299,9 +265,6 @@ impl Defragmentation<'_> {
             writer.state.index.saving.is_none(),
             "no index is being saved during a defragmentation"
         );
-        if self.state.pages.overdue_bytes(self.state.all_row_bytes()) > 0 {
-            self.state.pages = PageCount::new(self.file.count_pages()?, self.state.all_row_bytes());
-        }
         // If this fails, the operating system frees the old file all at once instead of gradually.
         let replaced = storage.medium.keep_main_open().unwrap_or_default();
         let readers = writer.file.liveness_handle();
@@ -341,11 +304,13 @@ impl Defragmentation<'_> {
         // The old file is unlinked, so nothing more needs to be written to it.
         writer.file.stop_writes();
         writer.file = Arc::clone(&self.file);
-        writer.state =
-            FileState { received_bytes: writer.state.received_bytes, ..self.state.clone() };
+        writer.state = FileState { activity: writer.state.activity, ..self.state.clone() };
         writer.buffered_bytes = 0;
         writer.journal = None;
-        self.storage.publish(writer)
+        let old = self.storage.publish(writer)?;
+        // Their readers keep no page of the new file.
+        self.storage.old_views().clear();
+        Ok(old)
     }
 
     /// Brings the copy up to date with `view`, and appends `slice`, which holds the next records of that view.
@@ -359,7 +324,7 @@ impl Defragmentation<'_> {
         let rows = if self.rows_copied { journal.rows.clone() } else { all_rows(view)? };
         let from = self.from;
         assert!(
-            slice.spans.first().is_none_or(|(first, ..)| *first >= from),
+            slice.records().next().is_none_or(|(first, _)| first >= from),
             "a record is copied once"
         );
         // The remaining removals need no action: their records have not been copied yet, and are absent from the view.
@@ -374,11 +339,9 @@ impl Defragmentation<'_> {
         let durability = if is_due { Durability::Checkpoint } else { durability };
         let written = file.guard.run(|| {
             file.write(durability, |write_txn| {
-                remove_records(write_txn, &mut state, &removed)?;
-                append_records(write_txn, &mut state, slice.records())?;
-                let rows =
-                    rows.iter().map(|(table, key, value)| (*table, &**key, value.as_deref()));
-                change_rows(write_txn, &mut state, rows)?;
+                SpanWriter::open(write_txn, &mut state)?.remove(&removed)?;
+                SpanWriter::open(write_txn, &mut state)?.append(slice.records())?;
+                change_rows(write_txn, &mut state, &rows)?;
                 put_state(write_txn, &state)
             })
         });
@@ -401,43 +364,4 @@ impl Drop for Defragmentation<'_> {
             let _ = self.storage.medium.discard_copy();
         }
     }
-}
-
-impl RecordBatch {
-    /// Reads about `limit` bytes of records, starting at `from`, into one contiguous buffer.
-    fn read(view: &View, from: Revision, limit: usize) -> Result<Self> {
-        let mut slice = Self::default();
-        let end = Revision { main: i64::MAX, sub: i64::MAX };
-        // `finish` detects missed records by comparing the record counts.
-        view.scan_with(GapCheck::ByCount, from, end, &mut |revision, record| {
-            let start = slice.bytes.len();
-            slice.bytes.extend_from_slice(record.bytes);
-            slice.spans.push((revision, record.tombstone, start..slice.bytes.len()));
-            if slice.bytes.len() < limit {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            }
-        })?;
-        Ok(slice)
-    }
-
-    /// Returns the revision at which the next batch starts, or `None` if this batch is empty.
-    fn end(&self) -> Option<Revision> {
-        self.spans.last().map(|(last, ..)| Revision { sub: last.sub + 1, ..*last })
-    }
-
-    fn records(&self) -> impl Iterator<Item = (Revision, NewRecord<'_>)> {
-        self.spans.iter().map(|(at, is_tombstone, range)| {
-            (*at, NewRecord::Plain { tombstone: *is_tombstone, bytes: &self.bytes[range.clone()] })
-        })
-    }
-}
-
-fn all_rows(view: &View) -> Result<Vec<(Table, Bytes, Option<Bytes>)>> {
-    let mut rows = Vec::new();
-    for table in Table::ALL {
-        rows.extend(view.rows(table)?.into_iter().map(|(key, value)| (table, key, Some(value))));
-    }
-    Ok(rows)
 }

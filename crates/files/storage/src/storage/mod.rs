@@ -1,5 +1,8 @@
 //! The server's handle to the file. There is one writer, and any number of readers.
 
+mod clean;
+mod convert;
+mod copy;
 mod defragment;
 mod save_index;
 mod space;
@@ -16,17 +19,16 @@ use etched_mvcc::{RawRecord, Record, Records, RecordsError, Revision, VisitPart}
 use etched_system::PinnedPaths;
 
 use crate::{
+    blocks::{CleaningPlan, SpanWriter},
     codec::FileState,
     encoded::{EncodedCommit, NewRecord},
     error::{Error, Result},
-    file::{OpenFile, append_records, change_rows, put_format, put_state},
+    file::{OpenFile, change_rows, put_state},
     guard::ErrorGuard,
     medium::{DiskSpace, FileMedium, Medium},
-    page_count::{PageCount, dense_bytes},
     pages::{SyncInterval, with_sync_interval},
     parallel::run_on_two_threads,
     read_only::ReadOnlyMedium,
-    removal::remove_records,
     replace::locate_store,
     types::{
         Applied, CheckProgress, Commit, Durability, FORMAT_VERSION, Margin, OpenedState, Options,
@@ -40,9 +42,6 @@ use defragment::Journal;
 pub use save_index::{IndexStatus, IndexWriter};
 pub use space::{COMMIT_BYTES, record_bytes};
 
-/// Bytes reported as in use by an empty database. This is etcd's figure, so that a quota of a few pages behaves as in
-/// etcd.
-const EMPTY_BYTES: u64 = 5 * 4096;
 /// Size of one read in [`Storage::preload`]. A WAL fsync may queue behind such a read, for 2 ms at 125 MB/s.
 const PRELOAD_BYTES: usize = 256 << 10;
 
@@ -55,6 +54,7 @@ pub struct Storage {
     pub(crate) copying: Mutex<()>,
     /// The view of the last commit. The lock is held only to clone or to replace it.
     view: RwLock<Arc<View>>,
+    old_views: Mutex<clean::OldViews>,
     writer: Mutex<Writer>,
     /// The result of the last successful query for disk space.
     space: Mutex<DiskSpace>,
@@ -65,8 +65,6 @@ pub struct Storage {
 pub(crate) struct Writer {
     pub(crate) file: Arc<OpenFile>,
     pub(crate) state: FileState,
-    /// The format version in the file.
-    format: u32,
     /// The highest revision that this handle has written or found.
     last: Option<Revision>,
     /// An upper bound on the bytes of buffered commits since the last checkpoint, or 0 if there were none. Dropping the
@@ -77,15 +75,16 @@ pub(crate) struct Writer {
     /// Changes that a running defragmentation has yet to copy. `None` if none is running.
     pub(crate) journal: Option<Journal>,
     space: space::SpaceState,
+    plan: CleaningPlan,
 }
 
 impl Storage {
     /// Opens or creates the file at `path`; its directory must exist. This is fast even for a large file, also after a
-    /// crash.
+    /// crash. A file of an old format is first converted, which copies all its data.
     ///
     /// # Errors
     /// [`Error::InUse`], [`Error::Missing`], [`Error::TooNew`], [`Error::Foreign`],
-    /// [`Error::Damaged`], [`Error::NoSpace`], [`Error::Io`].
+    /// [`Error::Damaged`], [`Error::NoSpace`], [`Error::NoSpaceToConvert`], [`Error::Io`].
     pub fn open(path: &Path, options: Options) -> Result<(Self, OpenedState)> {
         let mut medium = FileMedium::new(path);
         medium.margin.clone_from(&options.margin_file);
@@ -134,7 +133,14 @@ impl Storage {
         let guard = Arc::new(ErrorGuard::new(&medium.name()));
         let opened = OpenFile::open(medium.as_ref(), &guard, &options)?;
         let created = opened.is_none();
-        let (file, format, state) = match opened {
+        let (file, state) = match opened {
+            Some((old, state)) if old.format < FORMAT_VERSION && !medium.is_read_only() => {
+                let format = old.format;
+                convert::convert(medium.as_ref(), &options, &old, state)?;
+                drop(old);
+                let (storage, opened) = Self::open_on(medium, options)?;
+                return Ok((storage, OpenedState { format, ..opened }));
+            }
             Some(opened) => opened,
             None if !options.create => return Err(Error::Missing { file: guard.file() }),
             None => {
@@ -142,7 +148,7 @@ impl Storage {
                 let installed = medium.install_copy();
                 installed.map_err(|error| guard.io("put it in its place", error))?;
                 file.on_installed(&options);
-                (file, FORMAT_VERSION, FileState::default())
+                (file, FileState::default())
             }
         };
         if !created {
@@ -156,21 +162,23 @@ impl Storage {
             applied: state.applied,
             conf_state: state.conf_state.clone(),
             counts: state.counts,
-            format,
+            format: file.format,
         };
-        let last = view.last()?;
+        let last = view.bounds()?.map(|bounds| bounds.last);
         let buffered_bytes = 0;
         let journal = None;
+        let plan = CleaningPlan::default();
         let space = space::SpaceState::default();
         let complete_at = if file.was_unclosed { u64::MAX } else { 0 };
         let writer =
-            Writer { file, format, last, state, buffered_bytes, complete_at, journal, space };
+            Writer { file, last, state, buffered_bytes, complete_at, journal, space, plan };
         let view = RwLock::new(Arc::new(view));
         let writer = Mutex::new(writer);
         // The checksums apply only to this file, not to a later copy.
         let options = Options { checksums: None, ..options };
         let space = Mutex::new(DiskSpace { available: u64::MAX, used: 0, total: u64::MAX });
-        Ok((Self { medium, options, copying: Mutex::default(), view, writer, space }, opened_state))
+        let (copying, old_views) = Default::default();
+        Ok((Self { medium, options, copying, view, old_views, writer, space }, opened_state))
     }
 
     /// The options with which the file was opened.
@@ -199,9 +207,6 @@ impl Storage {
         let records = commit.records.iter().map(|(revision, Record { tombstone, bytes })| {
             (*revision, NewRecord::Plain { tombstone: *tombstone, bytes })
         });
-        if self.is_cold() {
-            self.prefetch(&commit.removed);
-        }
         self.write(commit, records, durability)
     }
 
@@ -228,18 +233,18 @@ impl Storage {
         let bytes = space::check(self, &mut writer, commit, durability)?;
         let mut state = writer.state.clone();
         state.applied = commit.applied;
-        state.received_bytes += commit.record_bytes();
+        state.activity.received_bytes += commit.record_bytes();
         if let Some(conf_state) = &commit.conf_state {
             state.conf_state = Some(conf_state.clone());
         }
         let write = || {
             file.write(durability, |write_txn| {
                 if !commit.records.is_empty() {
-                    append_records(write_txn, &mut state, records)?;
+                    SpanWriter::open(write_txn, &mut state)?.append(records)?;
                 }
                 let peak_bytes = state.record_bytes;
                 if !commit.removed.is_empty() {
-                    remove_records(write_txn, &mut state, &commit.removed)?;
+                    SpanWriter::open(write_txn, &mut state)?.remove(&commit.removed)?;
                 }
                 let changed =
                     (peak_bytes - writer.state.record_bytes) + (peak_bytes - state.record_bytes);
@@ -249,13 +254,9 @@ impl Storage {
                     &commit.removed,
                     changed,
                 )?;
-                let rows = commit.rows.iter();
-                let rows = rows.map(|(table, key, value)| (*table, &**key, value.as_deref()));
-                change_rows(write_txn, &mut state, rows)?;
-                state.pages.changed += changed + state.row_bytes.abs_diff(writer.state.row_bytes);
-                if writer.format < FORMAT_VERSION {
-                    put_format(write_txn)?;
-                }
+                change_rows(write_txn, &mut state, &commit.rows)?;
+                let row_bytes = state.row_bytes.abs_diff(writer.state.row_bytes);
+                state.activity.changed_bytes += changed + row_bytes;
                 hit(Failpoint::CommitBeforePreCommitHook);
                 put_state(write_txn, &state)?;
                 hit(Failpoint::CommitAfterPreCommitHook);
@@ -271,6 +272,9 @@ impl Storage {
         );
         writer.committed(state, bytes, durability);
         writer.last = commit.records.last().map(|(revision, _)| *revision).or(writer.last);
+        if !commit.removed.is_empty() {
+            writer.plan = CleaningPlan::default();
+        }
         if let Some(journal) = &mut writer.journal {
             journal.removed.extend(&commit.removed);
             journal.rows.extend(commit.rows.iter().cloned());
@@ -289,11 +293,8 @@ impl Storage {
         if is_large { SyncInterval::Long } else { SyncInterval::Usual }
     }
 
-    /// Removes compacted records in a separate buffered commit at the current applied index. `revisions` should be in
-    /// ascending order. Records that do not exist are skipped.
-    ///
-    /// The freed pages can be reused after two more checkpoints. Until then, the file grows by the pages that removals
-    /// rewrite.
+    /// Removes compacted records in a separate buffered commit at the current applied index. Records that do not exist
+    /// are skipped. Most of their space stays in use until [`clean`](Self::clean) frees it.
     ///
     /// # Errors
     /// As [`commit`](Self::commit).
@@ -367,28 +368,6 @@ impl Storage {
         }
     }
 
-    /// Counts the bytes in the pages of all tables, for [`sizes`](Self::sizes). Returns `None` unless the last commit
-    /// was a checkpoint. This reads about a fortieth of the file, and blocks commits meanwhile.
-    ///
-    /// # Errors
-    /// [`Error::Damaged`], [`Error::Io`].
-    pub fn count_pages(&self) -> Result<Option<u64>> {
-        let mut writer = self.writer();
-        if writer.buffered_bytes > 0 {
-            return Ok(None);
-        }
-        let pages = writer.file.count_pages()?;
-        writer.state.pages = PageCount::new(pages, writer.state.all_row_bytes());
-        self.publish(&writer)?;
-        Ok(Some(pages.bytes))
-    }
-
-    /// Returns the number of bytes changed since the last page count, or 0 if no recount is due.
-    pub fn uncounted_bytes(&self) -> u64 {
-        let (rows, pages) = self.view().rows_and_pages();
-        pages.overdue_bytes(rows)
-    }
-
     /// Returns whether writes are queued in memory because the disk is full. If so, the last checkpoint may not be
     /// durable yet.
     pub fn has_backlog(&self) -> bool {
@@ -421,15 +400,14 @@ impl Storage {
         self.check()?;
         let allocated = self.space().used;
         let view = self.view();
-        let (rows, pages) = view.rows_and_pages();
-        let live_bytes = pages.in_use(rows) + EMPTY_BYTES;
+        let state = view.state();
+        let live_bytes = state.live_bytes();
         Ok(Sizes {
             // What was just committed may not be in the file yet.
             file_bytes: allocated.max(live_bytes),
             live_bytes,
-            copy_bytes: pages.after_defragment(rows) + EMPTY_BYTES,
-            row_bytes: live_bytes.min(dense_bytes(rows) + EMPTY_BYTES),
-            received_bytes: view.received_bytes(),
+            dead_bytes: state.spans.dead_bytes,
+            activity: state.activity,
         })
     }
 
@@ -486,7 +464,12 @@ impl Storage {
         let view = Arc::new(writer.file.view(writer.state.clone())?);
         let mut published = self.view.write().unwrap_or_else(PoisonError::into_inner);
         assert!(view.applied() >= published.applied(), "readers never see an older commit");
-        Ok(std::mem::replace(&mut *published, view))
+        let old = std::mem::replace(&mut *published, view);
+        drop(published);
+        if Arc::strong_count(&old) > 1 {
+            self.old_views().push((Arc::downgrade(&old), old.state().activity.cleaned_bytes));
+        }
+        Ok(old)
     }
 }
 
@@ -504,8 +487,6 @@ impl Writer {
     /// Called after a commit that added at most `bytes`.
     fn committed(&mut self, state: FileState, bytes: u64, durability: Durability) {
         assert!(state.applied >= self.state.applied, "the applied index never decreases");
-        debug_assert!(self.format <= FORMAT_VERSION, "a file of a newer format is never written");
-        self.format = FORMAT_VERSION;
         self.state = state;
         self.buffered_bytes = match durability {
             Durability::Buffered => self.buffered_bytes + bytes.max(1),

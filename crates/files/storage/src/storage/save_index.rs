@@ -15,11 +15,11 @@ use redb::WriteTransaction;
 
 use super::{COMMIT_BYTES, Storage, Writer, space};
 use crate::error::{Error, Result};
-use crate::file::{put_format, put_state};
+use crate::file::put_state;
 use crate::index_state::{IndexExtent, IndexState};
 use crate::index_view::{IndexTable, IndexView};
 use crate::saved_index::RowKind;
-use crate::types::{Durability, FORMAT_VERSION, Margin};
+use crate::types::{Durability, Margin};
 
 /// Stale rows of each kind that one commit removes.
 const STALE_ROWS: usize = 16;
@@ -50,7 +50,7 @@ impl Storage {
         // Hold the writer lock so that the view and the table belong to the same commit.
         let writer = self.writer();
         let view = self.view();
-        let saved = view.index_state().saved.clone().filter(|saved| !saved.blocks.is_empty());
+        let saved = view.state().index.saved.clone().filter(|saved| !saved.blocks.is_empty());
         let Some(index) = saved.filter(|_| writer.file.pages.has_initial_checksums()) else {
             return Ok(None);
         };
@@ -77,7 +77,7 @@ impl Storage {
     /// The state of the saved index after the last commit.
     pub fn index_status(&self) -> IndexStatus {
         let view = self.view();
-        let IndexState { saved, changed, bytes, .. } = view.index_state();
+        let IndexState { saved, changed, bytes, .. } = &view.state().index;
         let changed_bytes = saved.as_ref().map(|saved| changed.saturating_sub(saved.changed));
         IndexStatus { changed_bytes, bytes: *bytes }
     }
@@ -192,9 +192,6 @@ impl IndexWriter<'_> {
         file.guard.run(|| {
             file.write(durability, |write_txn| {
                 change(write_txn, &mut state.index)?;
-                if writer.format < FORMAT_VERSION {
-                    put_format(write_txn)?;
-                }
                 put_state(write_txn, &state)
             })
         })?;

@@ -6,7 +6,7 @@
 //! | volume | margin file | free pages |
 //! | --- | --- | --- |
 //! | has plenty of space | full size | kept |
-//! | is low on space | halved, to free space for the WAL | become holes, as large records cannot use scattered pages |
+//! | is low on space | halved, to free space for the WAL | become holes, as blocks cannot use scattered pages |
 //! | was filled by another program | kept | kept |
 //!
 //! redb chooses which pages to write, and may choose a hole. If the volume has no free block for that page,
@@ -17,12 +17,13 @@ use std::sync::Arc;
 
 use super::{Storage, Writer};
 use crate::{
+    codec::STORED_HEAD_BYTES,
     error::{Error, Result},
     margin::LOG_FILE_BYTES,
-    medium::DiskSpace,
-    pages::VolumeFile,
-    parts,
-    types::{Commit, Durability, Margin, Options, RECORD_HEAD_BYTES},
+    medium::{DiskSpace, Medium},
+    pages::{BLOCK_PAGE_BYTES, VolumeFile},
+    types::{Commit, Durability, Margin, Options},
+    view::View,
 };
 
 /// Commits that add data leave this many bytes free, so that removals, checkpoints and the log still have space.
@@ -34,21 +35,21 @@ const FREE_AFTER_COPY_BYTES: u64 = 192 << 20;
 const MARGIN_DIVISOR: u64 = 8;
 /// Like `MARGIN_DIVISOR`, for the space left free after a copy.
 const FREE_AFTER_COPY_DIVISOR: u64 = 16;
-/// The space that each commit needs in addition to its changes: branch pages, the state row and redb's own tables.
+/// The space that each commit needs in addition to its changes: the last block, branch pages, the state row and redb's
+/// own tables.
 pub const COMMIT_BYTES: u64 = 1 << 20;
 const PAGE_BYTES: u64 = 4096;
-const PAGE_HEAD_BYTES: u64 = 8;
 
-/// A large record is charged an extra 1/n of its size, because its pages must be contiguous.
-const FRAGMENTATION_DIVISOR: u64 = 4;
-/// Small records are charged an extra 1/n of their size for branch pages.
-const BRANCH_DIVISOR: u64 = 32;
-/// Bytes of the checksum and the flags of a record.
-const STORED_HEAD_BYTES: usize = 5;
+/// A record is charged an extra 1/n of its size, for the padding of the last block of its span.
+const PADDING_DIVISOR: u64 = 7;
+/// The most that a record's entry takes, with its share of a half-empty page and of the span's row.
+const ENTRY_BYTES: u64 = 26;
+/// Size of a copy that contains no rows, in addition to its live bytes.
+const EMPTY_COPY_BYTES: u64 = 15 * PAGE_BYTES;
 
 /// If the file system does not support holes, free pages count as available only in contiguous runs of this length,
-/// which any record can use.
-const RUN_PAGES: usize = 16;
+/// which any block can use.
+const RUN_PAGES: usize = BLOCK_PAGE_BYTES / PAGE_BYTES as usize;
 
 /// A volume counts as full if less than 1/n of the margin is free.
 const FULL_VOLUME_DIVISOR: u64 = 8;
@@ -93,7 +94,7 @@ pub(crate) fn check(
         .sum::<u64>()
         + commit.rows.iter().map(|(_, key, value)| row_bytes(key, value.as_deref())).sum::<u64>();
     let margin = if added_bytes == 0 { Margin::None } else { commit.margin };
-    let removed_bytes = (commit.removed.len() as u64 * PAGE_BYTES).min(writer.state.record_bytes);
+    let removed_bytes = (commit.removed.len() as u64).min(writer.state.spans.spans) * PAGE_BYTES;
     let cost = COMMIT_BYTES + added_bytes + removed_bytes;
     let reserved = if margin == Margin::Data { commit.reserved_bytes } else { 0 };
     if !fits(storage, writer, cost + reserved, margin, durability)? {
@@ -136,7 +137,7 @@ pub(crate) fn spare_bytes(
     let required = margin.bytes(&space) + unwritten + allocator;
     let mut pages = if is_short { manager.free_pages(1)? } else { 0 };
     if pages > 0 && margin != Margin::None && !manager.writer.space.has_holes {
-        // Large records cannot use scattered pages and would consume the margin instead. Count such pages only while
+        // Blocks cannot use scattered pages and would consume the margin instead. Count such pages only while
         // half of the margin remains.
         let runs = manager.free_pages(RUN_PAGES)?;
         if space.available.saturating_add(runs) < Margin::Data.bytes(&space) / 2 + unwritten {
@@ -171,7 +172,7 @@ impl SpaceManager<'_> {
         if is_short {
             let state = &self.writer.state;
             let known = self.free_pages(1)?;
-            let unused = space.used.saturating_sub(state.pages.in_use(state.all_row_bytes()));
+            let unused = space.used.saturating_sub(state.live_bytes() + state.spans.dead_bytes);
             let usable_pages =
                 if self.writer.space.has_holes { known } else { self.free_pages(RUN_PAGES)? };
             // The WAL needs space too, so release large amounts of free pages before a commit runs short.
@@ -321,28 +322,45 @@ fn write_behind_bytes(storage: &Storage, writer: &Writer) -> u64 {
 /// Returns the space that a copy of size `bytes` must leave free, because writes would fail if the disk filled up even
 /// briefly. A small copy may use most of the margin, because it finishes quickly and defragmentation is the way to
 /// regain space on a full volume.
-pub(crate) fn free_after_copy(space: &DiskSpace, bytes: u64) -> u64 {
+fn free_after_copy(space: &DiskSpace, bytes: u64) -> u64 {
     let max = FREE_AFTER_COPY_BYTES.min(space.total / FREE_AFTER_COPY_DIVISOR);
     max.min(bytes + Margin::Deletions.bytes(space))
 }
 
-/// Returns an upper bound on the file space for a record of this length. The [`parts`] of a large record occupy whole
-/// pages. The remainder shares a page, like a small record.
+/// The disk space for a copy, in bytes.
+pub(super) struct CopySpace {
+    pub(super) needed: u64,
+    pub(super) available: u64,
+}
+
+/// Returns the space for finishing a copy of `view` that already holds `copied` bytes of rows.
+pub(super) fn for_copy(
+    medium: &dyn Medium,
+    options: &Options,
+    view: &View,
+    copied: u64,
+) -> Result<CopySpace> {
+    let space = medium.space();
+    let space = space.map_err(|error| view.guard().nonfatal_io("ask for the free space", error))?;
+    let copy_bytes = view.state().live_bytes() + EMPTY_COPY_BYTES;
+    let remaining = copy_bytes.saturating_sub(copied);
+    // Allow for padding, and for pages in the copy's write buffer.
+    let more = remaining / 8 + copy_bytes.min(options.cache_bytes as u64 / 2);
+    // The space reserved by the margin file is not available to the copy.
+    let needed = remaining + more + free_after_copy(&space, copy_bytes).max(medium.reserved());
+    Ok(CopySpace { needed, available: space.available })
+}
+
+/// Returns the space that dead records may take. There is none once the volume is low on space.
+pub(super) fn for_dead_records(space: &DiskSpace) -> u64 {
+    space.available.saturating_sub(3 * Margin::Data.bytes(space)) / 2
+}
+
+/// Returns an upper bound on the file space for a record among others of this length.
 #[must_use]
-pub fn record_bytes(length: usize) -> u64 {
-    let mut bytes = length as u64 + RECORD_HEAD_BYTES;
-    let stored = length + STORED_HEAD_BYTES;
-    let mut pages = 0;
-    if stored > parts::ROW_BYTES_MAX {
-        bytes += crate::codec::SPLIT_HEAD as u64;
-        for part in parts::lengths(stored) {
-            bytes -= part as u64;
-            pages += (part + parts::PART_HEAD_BYTES).next_power_of_two() as u64;
-        }
-    }
-    let records_per_page = ((PAGE_BYTES - PAGE_HEAD_BYTES) / bytes).max(1);
-    let shared = PAGE_BYTES.div_ceil(records_per_page);
-    pages + pages / FRAGMENTATION_DIVISOR + shared + shared.div_ceil(BRANCH_DIVISOR)
+pub const fn record_bytes(length: usize) -> u64 {
+    let stored = (length + STORED_HEAD_BYTES) as u64;
+    stored + stored / PADDING_DIVISOR + ENTRY_BYTES
 }
 
 fn row_bytes(key: &[u8], value: Option<&[u8]>) -> u64 {

@@ -1,5 +1,6 @@
 //! Tests when a defragmentation's copy replaces the database file, and what the copy contains.
 
+use etched_fuzz::Rng;
 use etched_mvcc::Record;
 
 use super::disk::{Disk, MIB, adding, at, checkpoint, filled, mains, removing};
@@ -14,7 +15,7 @@ fn defrag_includes_concurrent_changes_and_keeps_old_file_for_readers() {
     assert_eq!(copy.records(), 5);
     let rows = vec![(Table::Lease, "id".into(), Some("lease".into()))];
     checkpoint(&storage, Commit { rows, ..removing([1, 4, 5]) });
-    assert!(!copy.step_during_writes(800).unwrap(), "only half of that was left");
+    assert!(!copy.step_during_writes(840).unwrap(), "only half of that was left");
     checkpoint(&storage, adding(10..11, 100));
     let file = disk.get().copy.clone().unwrap();
     file.take_steps();
@@ -23,7 +24,7 @@ fn defrag_includes_concurrent_changes_and_keeps_old_file_for_readers() {
     assert!(old.has_readers() && reader.get(at(1)).unwrap().is_some());
     drop(reader);
     assert!(!old.has_readers());
-    assert_eq!(storage.sizes().unwrap().received_bytes, 11 * 125);
+    assert_eq!(storage.sizes().unwrap().activity.received_bytes, 11 * 125);
     let storage = disk.killed().open().unwrap();
     assert_eq!(mains(&storage.view()).unwrap(), [0, 2, 3, 6, 7, 8, 9, 10]);
     assert_eq!(storage.rows(Table::Lease).unwrap().len(), 1);
@@ -61,7 +62,6 @@ fn storage_stops_after_ambiguous_rename_failure() {
 fn defrag_requires_space_only_for_remaining_data() {
     let (disk, storage) = filled(100, 15_000);
     storage.check_space_for_copy().unwrap();
-    assert_eq!(storage.uncounted_bytes(), 0);
     let needed = storage.bytes_for_copy().unwrap();
     let margin = disk.get().reserved;
     assert!((1_700_000..2 * MIB).contains(&(needed - margin)), "{needed}");
@@ -77,7 +77,6 @@ fn defrag_requires_space_only_for_remaining_data() {
     assert!(!copy.step_quickly().unwrap());
     assert_eq!(copy.records(), 100);
     copy.finish(|| true).unwrap();
-    assert_eq!(storage.uncounted_bytes(), 0);
 }
 
 #[test]
@@ -98,7 +97,8 @@ fn defrag_of_small_store_keeps_rows_and_sizes() {
 /// A store with this many records of one MiB.
 fn large(count: i64) -> (Disk, Storage) {
     let (disk, storage) = filled(0, 0);
-    let record = Record { tombstone: false, bytes: vec![0; 1 << 20].into() };
+    disk.get().total = Some(1 << 30);
+    let record = Record { tombstone: false, bytes: Rng::new(1).bytes(1 << 20).into() };
     let records = (0..count).map(|main| (at(main), record.clone())).collect();
     checkpoint(&storage, Commit { records, ..Commit::default() });
     (disk, storage)
@@ -113,14 +113,13 @@ fn quick_defrag_step_copies_a_bounded_amount() {
 
 #[test]
 fn defrag_syncs_a_second_time_after_a_large_catch_up() {
-    let [small_bytes, large_bytes] = [0, 3].map(|count| {
+    let checkpoints = [0, 3].map(|count| {
         let (disk, storage) = large(count);
         let copy = storage.begin_defragment().unwrap();
         let file = disk.get().copy.clone().unwrap();
-        file.take_steps();
+        file.get().checkpoints = 0;
         copy.finish(|| false).unwrap_err();
-        // redb also syncs when the file grows.
-        file.take_steps().matches("ws").count()
+        file.get().checkpoints
     });
-    assert!(small_bytes > 0 && large_bytes == 2 * small_bytes, "{small_bytes}, {large_bytes}");
+    assert_eq!(checkpoints, [1, 2]);
 }

@@ -9,7 +9,7 @@ use etched_fuzz::Rng;
 use etched_mvcc::{Record, Revision};
 
 use crate::backend::StorageBackend;
-use crate::trees::BLOCK;
+use crate::trees::{BLOCK, commit_slot};
 use crate::{Commit, DiskSpace, Durability, Medium, Options, Result, Storage, View};
 
 pub(super) const PAGE: u64 = BLOCK as u64;
@@ -26,6 +26,8 @@ pub(super) struct Contents {
     /// The allocated blocks.
     allocated: BTreeSet<u64>,
     pub(super) reads: usize,
+    /// How often the header has switched to the other commit slot.
+    pub(super) checkpoints: usize,
     /// The operations that fail, as letters like those in `steps`, and the error that they return.
     pub(super) fails: Option<(&'static str, io::ErrorKind)>,
     /// Remaining bytes that writes may allocate. Space released from the margin is added to this.
@@ -93,6 +95,9 @@ impl StorageBackend for File {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         if let Some(left) = &mut self.get().writable {
             *left = left.checked_sub(data.len() as u64).ok_or(io::ErrorKind::StorageFull)?;
+        }
+        if offset == 0 && commit_slot(data) != commit_slot(&self.get().bytes) {
+            self.get().checkpoints += 1;
         }
         self.step('w')?.bytes[offset as usize..][..data.len()].copy_from_slice(data);
         self.get().allocated.extend(offset / PAGE..(offset + data.len() as u64).div_ceil(PAGE));

@@ -14,9 +14,10 @@ pub(super) fn with_free_pages(mib: i64, holes: bool) -> (Disk, Storage) {
         disk.open_with(Options { survives_full_disk: true, ..Options::default() }).unwrap();
     // The last records keep the file from getting shorter.
     for commit in
-        [adding(0..count, 16_400), removing(1..count - 1), Commit::default(), Commit::default()]
+        [adding(0..count, 16_360), removing(1..count - 1), Commit::default(), Commit::default()]
     {
         checkpoint(&storage, commit);
+        storage.clean(MIB, Margin::None).unwrap();
     }
     (disk, storage)
 }

@@ -8,7 +8,7 @@ use super::disk::{Disk, MIB, adding, at, checkpoint, filled, removing};
 use super::pages::pages_of;
 use crate::index_state::IndexState;
 use crate::trees::BLOCK;
-use crate::{Commit, Durability, FORMAT_VERSION, Storage, codec, trees};
+use crate::{Commit, Storage, trees};
 
 const BLOCK_OF_INDEX: &[u8] = b"a block of the index";
 
@@ -42,7 +42,7 @@ fn saved_index_tracks_removed_records_until_discarded() {
     assert_eq!((index.removed().unwrap(), index.records()), (vec![at(1), at(4)], 4));
 
     let (disk, storage) = saved();
-    assert_eq!(storage.view().rows_and_pages().0, 5 * 104 + storage.index_status().bytes);
+    assert_eq!(storage.view().state().all_row_bytes(), 5 * 104 + storage.index_status().bytes);
     storage.index_writer().discard().unwrap();
     checkpoint(&storage, removing([1]));
     let storage = disk.killed().open().unwrap();
@@ -92,36 +92,6 @@ fn index_state_with_inverted_block_range_is_rejected() {
         )
     };
     assert!(decode(5).is_some() && decode(4).is_none());
-}
-
-/// An older release would remove records without recording the removals for the index.
-#[test]
-fn committing_or_saving_the_index_upgrades_the_file_format() {
-    assert_format_rises(|_| ());
-    assert_format_rises(|storage| {
-        let mut writer = storage.index_writer();
-        writer.begin();
-        writer.finish().unwrap();
-    });
-}
-
-fn assert_format_rises(before_checkpoint: fn(&Storage)) {
-    let (disk, storage) = filled(1, 1);
-    let row = codec::encode_row(codec::INTERNAL_TABLE, codec::FORMAT_KEY, &2_u32.to_le_bytes());
-    let table = redb::TableDefinition::<&[u8], &[u8]>::new(codec::INTERNAL_TABLE);
-    let written = storage.writer().file.write(Durability::Checkpoint, |write_txn| {
-        write_txn.open_table(table)?.insert(codec::FORMAT_KEY, &row[..])?;
-        Ok(())
-    });
-    written.unwrap();
-    drop(storage);
-    for format in [2, FORMAT_VERSION] {
-        let (storage, found) =
-            Storage::open_on(std::sync::Arc::new(disk.clone()), Default::default()).unwrap();
-        assert_eq!(found.format, format);
-        before_checkpoint(&storage);
-        checkpoint(&storage, Commit::default());
-    }
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use std::io::ErrorKind::StorageFull;
 
-use super::disk::{Disk, MIB, PAGE, adding, checkpoint, filled, mains, removing};
+use super::disk::{Disk, MIB, PAGE, adding, checkpoint, filled, mains};
 use super::free_pages::with_free_pages;
 use crate::{COMMIT_BYTES, Commit, Durability, Margin, Medium, Options, Storage};
 
@@ -88,7 +88,7 @@ fn another_process_is_blamed_for_a_full_disk_only_if_the_reserve_was_nearly_whol
 fn free_page_search_runs_only_when_commit_lacks_space() {
     let (disk, storage) = with_free_pages(1, false);
     for _ in 0..2 {
-        let max_size = 4 * MIB + free(&disk, &storage, 16) - COMMIT_BYTES - allocator(&disk);
+        let max_size = 4 * MIB + free(&disk, &storage, 8) - COMMIT_BYTES - allocator(&disk);
         assert!(!searches(&disk, &storage, 12 * MIB, max_size));
         assert!(searches(&disk, &storage, 12 * MIB, max_size + 1));
         checkpoint(&storage, Commit::default());
@@ -101,8 +101,8 @@ fn free_page_search_runs_only_when_commit_lacks_space() {
 #[test]
 fn search_for_free_pages_starts_early_if_many_pages_are_unaccounted_for() {
     let (disk, storage) = with_free_pages(2, false);
-    let (rows, pages) = storage.view().rows_and_pages();
-    let unused = allocated_bytes(&disk) - pages.in_use(rows);
+    let sizes = storage.sizes().unwrap();
+    let unused = allocated_bytes(&disk) - sizes.live_bytes - sizes.dead_bytes;
     let searches_with_margin = |margin| {
         disk.get().total = Some(8 * margin);
         searches(&disk, &storage, 2 * margin - 1, 0)
@@ -116,13 +116,22 @@ fn search_for_free_pages_starts_early_if_many_pages_are_unaccounted_for() {
 fn scattered_free_pages_do_not_count_on_a_nearly_full_disk_without_hole_punching() {
     for holes in [false, true] {
         let (disk, storage) = with_free_pages(0, holes);
-        let scattered = removing((100..400).filter(|main| main % 4 > 0 || *main > 340));
-        for commit in [adding(100..401, 4000), scattered, Commit::default(), Commit::default()] {
+        // Each of these rows has a page of its own.
+        let rows = |keep: fn(&u16) -> bool, value: Option<bytes::Bytes>| Commit {
+            rows: (100..401)
+                .filter(keep)
+                .map(|key| (crate::Table::Lease, key.to_string().into(), value.clone()))
+                .collect(),
+            ..Commit::default()
+        };
+        let all = rows(|_| true, Some(vec![0; 4000].into()));
+        let scattered = rows(|key| key % 4 > 0 && *key < 400 || (340..400).contains(key), None);
+        for commit in [all, scattered, Commit::default(), Commit::default()] {
             checkpoint(&storage, commit);
         }
         storage.commit(&adding(500..501, 1), Durability::Buffered).unwrap();
         spare(&disk, &storage, 4 * MIB, 0);
-        let [single, runs] = [1, 16].map(|run| free(&disk, &storage, run));
+        let [single, runs] = [1, 8].map(|run| free(&disk, &storage, run));
         assert!(0 < runs && runs < single / 2, "{runs} of {single}");
         let buffered = crate::record_bytes(1);
         let min = 4 * MIB + buffered - runs;

@@ -75,7 +75,7 @@ fn corrupt_page_fails_open_or_scan_and_stops_writes() {
 fn changing_the_file_invalidates_only_the_affected_checksums() {
     let (disk, _storage) = store();
     let all = pages_of(&disk.file(), true);
-    let (&large, _) = all.iter().find(|(_, sum)| sum.bytes() == 4 * BLOCK).unwrap();
+    let (&large, _) = all.iter().find(|(_, sum)| sum.bytes() == 8 * BLOCK).unwrap();
     for change in ["write", "hole", "cut"] {
         let file = disk.killed().file();
         let inside = (large + 2) * PAGE;

@@ -43,7 +43,7 @@ impl StorageBackend for Racing {
 
 /// Returns a backend in which `block` changes after each read, following one character of `changes` per read. `w`
 /// writes the block, `p` writes part of it, `f` flips a bit and `-` does nothing.
-fn racing(file: &File, block: u64, changes: &str) -> Arc<ChecksummedBackend> {
+pub(super) fn racing(file: &File, block: u64, changes: &str) -> Arc<ChecksummedBackend> {
     let (actions, waiting) = mpsc::channel::<Action>();
     let pages = Arc::new(checked_through(file, Box::new(Racing(file.clone(), waiting.into()))));
     for (byte, change) in (1..).zip(changes.chars()) {

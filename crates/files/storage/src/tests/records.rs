@@ -1,10 +1,11 @@
 //! Reads and removals of records: their results, and the pages that they touch.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use etched_mvcc::{RawRecord, Records, Revision};
 
-use super::disk::{PAGE, adding, at, checkpoint, filled, mains, record, removing};
+use super::disk::{PAGE, adding, at, checkpoint, filled, record, removing};
 use super::pages::pages_of;
 use crate::trees::BLOCK;
 use crate::{Commit, Durability, Error, Options, Storage, codec};
@@ -41,73 +42,48 @@ fn overwriting_record_is_rejected_after_reopen() {
 
 #[test]
 fn scan_detects_misplaced_leaf_without_page_checksums() {
-    let (intact, _storage) = filled(20, 990);
+    // Each record is too far from the previous one to share its span.
+    const APART: i64 = 1 << 32;
+    let (intact, storage) = filled(0, 0);
+    let records = (0..240).map(|nth| (at(nth * APART), record(1))).collect();
+    checkpoint(&storage, Commit { records, ..Commit::default() });
     let file = intact.file();
-    let leaf = |main| {
-        let mut starts = pages_of(&file, false).into_keys().map(|block| block as usize * BLOCK);
-        starts
-            .find(|start| {
-                file.get().bytes[start + 20..].starts_with(&codec::revision_bytes(at(main)))
-            })
-            .unwrap()
+    let first_key = |start: usize| {
+        let page = &file.get().bytes[start..][..BLOCK];
+        let key = &page[4 + 4 * usize::from(page[2])..][..16];
+        let is_span = page[0] == 1 && (30..50).contains(&page[2]) && key[4..] == [0; 12];
+        is_span.then(|| i64::from(key[3]))
     };
-    for from in [4, 12, 16] {
+    let starts = pages_of(&file, false).into_keys().map(|block| block as usize * BLOCK);
+    let leaves: BTreeMap<i64, usize> =
+        starts.filter_map(|start| Some((first_key(start)?, start))).collect();
+    let leaves: Vec<(i64, usize)> = leaves.into_iter().collect();
+    let (first, target) = leaves[2];
+    for (_, source) in [leaves[1], leaves[3], leaves[4]] {
         let disk = intact.killed();
-        let storage = disk
-            .open_with(Options {
-                cache_bytes: 0,
-                checksums: Some(Default::default()),
-                ..Options::default()
-            })
-            .unwrap();
-        disk.file().get().bytes.copy_within(leaf(from)..leaf(from) + BLOCK, leaf(8));
-        storage.writer().file.pages.invalidate(&(leaf(8) as u64..leaf(8) as u64 + PAGE));
-        assert!(
-            storage.view().scan(at(0), at(11), &mut |_, _| ControlFlow::Continue(())).is_err(),
-            "{from}"
-        );
+        let options =
+            Options { cache_bytes: 0, checksums: Some(Default::default()), ..Options::default() };
+        let storage = disk.open_with(options).unwrap();
+        disk.file().get().bytes.copy_within(source..source + BLOCK, target);
+        storage.writer().file.pages.invalidate(&(target as u64..target as u64 + PAGE));
+        let visit = &mut |_, _: RawRecord<'_>| ControlFlow::Continue(());
+        assert!(storage.view().scan(at(0), at((first + 3) * APART), visit).is_err(), "{source}");
         assert_eq!(count_all(&storage), None);
     }
 }
 
 #[test]
-fn visit_sorted_scans_nearby_records_and_looks_up_distant_ones() {
-    let (disk, storage) = filled(40, 990);
-    let mut records: Vec<_> =
-        (0..40).map(|sub| (Revision { main: 40, sub }, record(990))).collect();
-    records.push((at(41), record(990)));
-    checkpoint(&storage, Commit { records, ..Commit::default() });
+fn visit_sorted_reads_nearby_records_together_and_distant_ones_separately() {
+    let (disk, storage) = filled(30, 990);
     let reads = |mains: &[i64]| {
         disk.file().get().reads = 0;
-        storage
-            .visit_sorted(&mains.iter().copied().map(at).collect::<Vec<_>>(), &mut |_, _| ())
-            .unwrap();
+        let revisions: Vec<_> = mains.iter().copied().map(at).collect();
+        storage.visit_sorted(&revisions, &mut |_, _| ()).unwrap();
         disk.file().get().reads
     };
-    assert_eq!(storage.scan_gap_max(), 5, "a page and a half");
-    assert_eq!(reads(&[12, 13, 14]), reads(&[12, 14]));
-    assert_eq!(reads(&[12, 13, 14, 25]), reads(&[12, 14]) + reads(&[25]));
-    assert!(reads(&[40, 41]) < 11, "the ten leaves of one revision are not all read");
-}
-
-/// Four of these records fill a leaf.
-#[test]
-fn leaves_are_repacked_only_if_the_removed_records_are_close_together() {
-    for (removed, freed) in [
-        (&[4, 6, 8, 10, 12, 14, 16, 19][..], 2),
-        (&[4, 6, 8, 11, 36, 38, 40, 43], 2),
-        (&[4, 8, 12, 16, 19], 1),
-        (&[4, 8, 12, 19], 0),
-    ] {
-        let (_, storage) = filled(60, 990);
-        let before = storage.count_pages().unwrap().unwrap();
-        checkpoint(&storage, removing(removed.iter().copied()));
-        assert_eq!((before - storage.count_pages().unwrap().unwrap()) / PAGE, freed, "{removed:?}");
-        assert_eq!(
-            mains(&storage.view()).unwrap(),
-            (0..60).filter(|main| !removed.contains(main)).collect::<Vec<_>>()
-        );
-    }
+    assert_eq!(storage.scan_gap_max(), 6);
+    assert_eq!(reads(&[12, 13, 16]), reads(&[12]));
+    assert_eq!(reads(&[2, 25]), reads(&[12]) + 1);
 }
 
 #[test]
@@ -115,22 +91,6 @@ fn record_with_unknown_flags_is_rejected() {
     let stored = [&codec::record_crc(at(1), &[8]).to_le_bytes()[..], &[8]].concat();
     let error = codec::decode_record(at(1), &stored, &mut Vec::new()).unwrap_err();
     assert_eq!(error.to_string(), "unknown flags of record 1.0");
-}
-
-/// Files in older formats contain multi-page rows.
-#[test]
-fn multi_page_row_survives_removal_of_neighbours() {
-    let (_, storage) = filled(9, 20);
-    let mut row = Vec::new();
-    codec::encode_record(&mut row, at(4), false, &record(6000).bytes);
-    let written = storage.writer().file.write(Durability::Buffered, |write_txn| {
-        write_txn.open_table(crate::file::RECORDS)?.insert(at(4), &row[..])?;
-        Ok(())
-    });
-    written.unwrap();
-    checkpoint(&storage, removing([1, 2, 3, 5, 6, 7]));
-    assert_eq!(mains(&storage.view()).unwrap(), [0, 4, 8]);
-    assert_eq!(storage.get(at(4)).unwrap(), Some(record(6000)));
 }
 
 #[test]
@@ -165,7 +125,9 @@ fn scan_avoids_per_record_lookups() {
 fn scan_from_a_revision_reports_a_corrupt_record() {
     let (_, storage) = filled(3, 20);
     let written = storage.writer().file.write(Durability::Buffered, |write_txn| {
-        write_txn.open_table(crate::file::RECORDS)?.insert(at(1), &[0; 25][..])?;
+        let mut blocks = write_txn.open_table(crate::blocks::BLOCKS)?;
+        let key = *blocks.pop_first()?.unwrap().0.value();
+        blocks.insert(&key, &[0; 75][..])?;
         Ok(())
     });
     written.unwrap();

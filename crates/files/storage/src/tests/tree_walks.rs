@@ -8,7 +8,7 @@ fn pages_are_prefetched_at_open_only_if_the_cache_is_cold() {
     const LEAVES: usize = 25_000;
     let (disk, storage) = filled(0, 0);
     let written = storage.writer().file.write(crate::Durability::Checkpoint, |write_txn| {
-        let mut table = write_txn.open_table(crate::file::RECORDS)?;
+        let mut table = write_txn.open_table(crate::old_formats::RECORDS)?;
         let mut end = table.upper_bound_mut(std::ops::Bound::Unbounded::<etched_mvcc::Revision>)?;
         for main in 0..LEAVES {
             end.insert_before(super::disk::at(main as i64), &[0; 2100][..])?;
@@ -24,7 +24,4 @@ fn pages_are_prefetched_at_open_only_if_the_cache_is_cold() {
         take_reads()
     });
     assert!(warm < cold && cold < 2 * warm, "{warm} and {cold}");
-    trees::count(&file).unwrap();
-    let samples = (take_reads() - warm) / 2;
-    assert!((128..LEAVES / 127 - 5).contains(&samples), "{samples}");
 }

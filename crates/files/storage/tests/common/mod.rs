@@ -2,6 +2,8 @@
 //! model of its expected states.
 #![allow(dead_code, unreachable_pub, reason = "each test file uses its part")]
 
+pub mod old_format;
+
 use std::{
     collections::BTreeMap,
     io,
@@ -14,9 +16,10 @@ use etched_fuzz::Rng;
 use etched_mvcc::{RawRecord, Record, Revision, VisitPart};
 use etched_proto::raftpb::ConfState;
 use etched_storage::{
-    Applied, Commit, DiskSpace, Durability, Medium, OpenedState, Options, ReplacedFile, Result,
-    Storage, StorageBackend, Table, View,
+    Applied, Commit, DiskSpace, Durability, Margin, Medium, OpenedState, Options, ReplacedFile,
+    Result, Storage, StorageBackend, Table, View,
 };
+use redb::{ReadableDatabase, ReadableTableMetadata};
 
 /// One operation performed on the medium.
 #[derive(Debug, Clone)]
@@ -38,6 +41,8 @@ pub struct Disk {
     pub steps: Vec<Step>,
     /// Remaining capacity in bytes. `None` is unlimited.
     pub available: Option<u64>,
+    /// The size of the volume, if it is above 1 MiB.
+    pub total: u64,
     /// Simulates another program taking the free space right after it was queried.
     pub overreports_space: bool,
     /// Bytes that were read.
@@ -66,6 +71,16 @@ impl MemMedium {
         disk.main = Some(0);
         drop(disk);
         medium
+    }
+
+    /// Adds the copy that a killed process has left.
+    pub fn with_copy(self, bytes: Vec<u8>) -> Self {
+        let mut disk = self.disk();
+        disk.copy = Some(disk.files.len());
+        disk.files.push(bytes);
+        disk.locked.push(false);
+        drop(disk);
+        self
     }
 
     pub fn disk(&self) -> MutexGuard<'_, Disk> {
@@ -115,6 +130,11 @@ impl Medium for MemMedium {
         Ok(self.file(id))
     }
 
+    fn open_copy(&self) -> io::Result<Option<Box<dyn StorageBackend>>> {
+        let copy = self.disk().copy;
+        Ok(copy.map(|id| self.file(id)))
+    }
+
     fn discard_copy(&self) -> io::Result<()> {
         let mut disk = self.disk();
         if disk.copy.take().is_some() {
@@ -139,7 +159,7 @@ impl Medium for MemMedium {
         let disk = self.disk();
         let used = disk.main.map_or(0, |id| disk.files[id].len() as u64);
         let available = disk.available.filter(|_| !disk.overreports_space).unwrap_or(1 << 40);
-        Ok(DiskSpace { available, used, total: 1 << 20 })
+        Ok(DiskSpace { available, used, total: disk.total.max(1 << 20) })
     }
 }
 
@@ -238,6 +258,23 @@ pub fn write_at(file: &mut Vec<u8>, offset: u64, data: &[u8]) {
         file.resize(until, 0);
     }
     file[from..until].copy_from_slice(data);
+}
+
+/// Returns the size of the pages of all tables at the last checkpoint.
+pub fn page_bytes(medium: &MemMedium) -> u64 {
+    let path = tempfile::NamedTempFile::new().expect("the temporary directory is writable");
+    std::fs::write(&path, medium.main_bytes()).expect("the disk has space");
+    let measure = || -> std::result::Result<u64, redb::Error> {
+        let db = redb::Database::open(&path)?;
+        let read_txn = db.begin_read()?;
+        let mut bytes = 0;
+        for table in read_txn.list_tables()? {
+            let stats = read_txn.open_untyped_table(table)?.stats()?;
+            bytes += stats.stored_bytes() + stats.metadata_bytes() + stats.fragmented_bytes();
+        }
+        Ok(bytes)
+    };
+    measure().expect("the file is intact")
 }
 
 /// Returns all records, grouped by the scan thread that read them.
@@ -380,6 +417,7 @@ impl Workload {
         for _ in 0..commits {
             let commit = self.commit(records);
             storage.commit(&commit, Durability::Buffered).expect("the disk has space");
+            storage.clean(0, Margin::None).expect("the file is intact");
         }
         let last = self.commit(1);
         storage.commit(&last, Durability::Checkpoint).expect("the disk has space");

@@ -1,9 +1,8 @@
-//! Tests a database on a volume that fills up, its page count, and failures after which it must remain usable.
+//! Tests a database on a volume that fills up, its estimated size, and failures after which it must remain usable.
 
 use std::collections::VecDeque;
 
 use etched_sim::{Loss, SimDisk};
-use etched_storage::Sizes;
 
 use super::common::Model;
 use super::*;
@@ -26,18 +25,19 @@ fn open_on_volume() -> (SimDisk, Storage) {
 /// Removes records, and frees their pages.
 fn remove<'a>(storage: &Storage, records: impl Iterator<Item = &'a (Revision, Record)>) {
     let revisions: Vec<Revision> = records.map(|(revision, _)| *revision).collect();
-    for slice in revisions.chunks(100).chain([&[][..]; 2]) {
-        let commit = Commit { removed: slice.to_vec(), ..at(1) };
+    let checkpoint = |removed: &[Revision]| {
+        let commit = Commit { removed: removed.to_vec(), ..at(1) };
         storage.commit(&commit, Durability::Checkpoint).expect("removals fit on a full volume");
+    };
+    revisions.chunks(100).for_each(checkpoint);
+    while storage.clean(0, Margin::None).expect("the file is intact") {
+        (0..2).for_each(|_| checkpoint(&[]));
     }
+    (0..2).for_each(|_| checkpoint(&[]));
 }
 
 fn add(storage: &Storage, records: &[(Revision, Record)]) -> Result<(), Error> {
     storage.commit(&Commit { records: records.to_vec(), ..at(1) }, Durability::Checkpoint)
-}
-
-fn sizes_after_count(storage: &Storage) -> Sizes {
-    storage.count_pages().and_then(|_| storage.sizes()).expect("the file is intact")
 }
 
 #[test]
@@ -120,6 +120,7 @@ fn hole_punching_and_full_disk_lose_no_checkpointed_or_visible_rows() {
                 Err(Error::NoSpace { usable: true, .. }) => workload.model = before,
                 Err(error) => panic!("{error}"),
             }
+            storage.clean(0, Margin::None).unwrap();
             backlogs += u32::from(storage.has_backlog());
             if rng.chance(60) {
                 assert!(!storage.has_space_for(VOLUME_BYTES, Margin::Data).unwrap());
@@ -148,45 +149,20 @@ fn hole_punching_and_full_disk_lose_no_checkpointed_or_visible_rows() {
 }
 
 #[test]
-fn live_size_is_accurate_to_ten_percent_as_record_sizes_change() {
-    for lengths in [[2050, 1980], [1980, 2050]] {
-        let records = noise(lengths.into_iter().flat_map(|length| [length; 2000]));
-        let (old, new) = records.split_at(2000);
-        let [(_, storage), (_, exact)] = [store_with(old), store_with(old)];
-        for (old, new) in old.chunks(50).zip(new.chunks(50)) {
-            for store in [&storage, &exact] {
-                let removed = old.iter().map(|(revision, _)| *revision).collect();
-                store
-                    .commit(
-                        &Commit { records: new.to_vec(), removed, ..at(1) },
-                        Durability::Checkpoint,
-                    )
-                    .unwrap();
-            }
-            if storage.uncounted_bytes() > 0 {
-                sizes_after_count(&storage);
-            }
-            let estimate = storage.sizes().unwrap().live_bytes;
-            let exact = sizes_after_count(&exact).live_bytes;
-            assert!(estimate.abs_diff(exact) < exact / 10, "{estimate} for {exact}");
-        }
-    }
-}
-
-#[test]
-fn size_after_defrag_is_predicted() {
-    // The first case has pages that defragmentation cannot pack more densely. The second has pages that individual
-    // removals have left half empty.
-    for (length, removals) in [(2200, 0), (1900, 40)] {
-        let records = noise(std::iter::repeat_n(length, 2000));
-        let (_, storage) = store_with(&records);
-        (0..removals).for_each(|nth| remove(&storage, records.iter().skip(2 * nth).step_by(80)));
-        let known = sizes_after_count(&storage).copy_bytes;
-        assert!(storage.bytes_for_copy().unwrap() > known);
+fn live_size_predicts_the_size_after_a_defragmentation() {
+    for length in [30, 200, 1980, 2050, 9000, 150_000] {
+        let records = noise(std::iter::repeat_n(length, (4 << 20) / (length + 300)));
+        let (medium, storage) = store_with(&records);
+        storage
+            .remove_records(&Vec::from_iter(records.iter().step_by(3).map(|(at, _)| *at)))
+            .unwrap();
+        let live_bytes = storage.sizes().unwrap().live_bytes;
+        let needed = storage.bytes_for_copy().unwrap();
         storage.defragment().unwrap();
-        let Sizes { live_bytes, copy_bytes, .. } = storage.sizes().unwrap();
-        assert!(known.abs_diff(live_bytes) < live_bytes / 4, "{length}: {known} for {live_bytes}");
-        assert_eq!(copy_bytes, live_bytes, "another copy gains nothing");
+        let pages = page_bytes(&medium);
+        assert!(pages.abs_diff(live_bytes) < pages / 10, "{length}: {live_bytes} for {pages}");
+        assert!(pages < needed, "{length}: {needed} for {pages}");
+        assert_eq!(storage.sizes().unwrap().live_bytes, live_bytes);
     }
 }
 

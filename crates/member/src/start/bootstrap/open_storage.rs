@@ -12,7 +12,7 @@ use etched_datadir::prepared::PreparedIndex;
 use etched_datadir::takeover::{self, LockedDatabase, two_logs};
 use etched_mvcc::IndexLoader;
 use etched_settings::Config;
-use etched_storage::{FORMAT_VERSION, OpenedState, Storage};
+use etched_storage::{OpenedState, Storage};
 use etched_wal::disk::Disk;
 
 use crate::peers::links::received_snapshots::ReceivedSnapshots;
@@ -72,6 +72,7 @@ pub fn open_storage<D: Disk>(
         cache_bytes,
         create,
         has_log: true,
+        quota_bytes: config.quota_bytes,
         survives_full_disk: true,
         margin_file: Some(paths.margin()),
         ..Default::default()
@@ -85,15 +86,6 @@ pub fn open_storage<D: Disk>(
     let (opened, indexing) = open_with(converted.flatten().or(replacement))?;
     paths.pin_all(disk);
     two_logs::check(disk, &paths, opened.1.applied.index)?;
-    if opened.1.format < FORMAT_VERSION {
-        tracing::warn!(
-            path = %paths.store.display(),
-            "old-format" = opened.1.format,
-            "new-format" = FORMAT_VERSION,
-            "upgrading the database to a newer format, which an older etched refuses; to go back, restore a snapshot \
-             with the older etchedutl"
-        );
-    }
     let applied = opened.1.applied;
     let mut current = Some((opened, indexing));
     let installed = receive_snapshot::install(disk, &paths, applied, || current = None)?;

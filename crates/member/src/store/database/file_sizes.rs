@@ -1,8 +1,7 @@
 //! Caches the sizes of the store for threads that must not block on the disk.
 //!
-//! The quota counts row bytes, as if pages were densely filled, so all members get the same result regardless of their
-//! file layout. The pages can take twice as much space as their rows. Rows are compressed and the key index is not, so
-//! the size of the keys sets a lower bound.
+//! The quota counts the live bytes, so all members get the same result regardless of their file layout. Records are
+//! compressed and the key index is not, so the size of the keys sets a lower bound.
 //!
 //! Invariant: each record is counted once, either as pending or as stored. Each measurement states which records it
 //! includes.
@@ -21,9 +20,9 @@ const KEY_BYTES_DIVISOR: u64 = 2;
 #[derive(Debug, Default)]
 pub(crate) struct FileSizes {
     measured: Mutex<Sizes>,
-    /// The value that [`Sizes::received_bytes`] will have once all applied records are in the file.
+    /// The value that [`etched_storage::Activity::received_bytes`] will have once all applied records are in the file.
     applied: AtomicU64,
-    /// The measured row bytes minus the received bytes, with wrapping arithmetic. Every write request reads this value
+    /// The measured live bytes minus the received bytes, with wrapping arithmetic. Every write request reads this value
     /// without taking the lock.
     quota_offset: AtomicU64,
     /// See [`etched_mvcc::Reader::key_bytes`].
@@ -32,7 +31,7 @@ pub(crate) struct FileSizes {
 
 impl FileSizes {
     pub(crate) fn new(sizes: Sizes) -> Self {
-        let new = Self { applied: sizes.received_bytes.into(), ..Self::default() };
+        let new = Self { applied: sizes.activity.received_bytes.into(), ..Self::default() };
         new.update(sizes);
         new
     }
@@ -47,11 +46,12 @@ impl FileSizes {
         self.key_bytes.store(bytes as u64, Release);
     }
 
-    /// Stores a new measurement. Called after each commit, page count or defragmentation.
+    /// Stores a new measurement. Called after each commit or defragmentation.
     pub(crate) fn update(&self, sizes: Sizes) {
         let mut measured = self.measured.lock();
         *measured = sizes;
-        self.quota_offset.store(sizes.row_bytes.wrapping_sub(sizes.received_bytes), Release);
+        self.quota_offset
+            .store(sizes.live_bytes.wrapping_sub(sizes.activity.received_bytes), Release);
     }
 
     pub(crate) fn measured(&self) -> Sizes {
@@ -64,9 +64,9 @@ impl FileSizes {
         rows.max(self.key_bytes.load(Acquire) / KEY_BYTES_DIVISOR)
     }
 
-    /// Bytes of the pages in use, and of the records that are not in the file yet.
+    /// The live bytes of the file, plus the records that are not in it yet.
     pub(crate) fn in_use(&self) -> u64 {
         let sizes = self.measured();
-        sizes.live_bytes + self.applied.load(Acquire).saturating_sub(sizes.received_bytes)
+        sizes.live_bytes + self.applied.load(Acquire).saturating_sub(sizes.activity.received_bytes)
     }
 }

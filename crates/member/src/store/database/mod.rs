@@ -172,15 +172,6 @@ impl Store {
         self.log().is_some_and(|log| log.sync_commit(applied))
     }
 
-    /// Counts the pages of the database file, if a count is due and the last commit was a checkpoint. Blocks on the
-    /// disk.
-    pub(crate) fn count_pages(&self) -> Result<(), etched_storage::Error> {
-        if self.storage.uncounted_bytes() > 0 && self.storage.count_pages()?.is_some() {
-            self.measure_file();
-        }
-        Ok(())
-    }
-
     /// Called after entries are appended to the WAL. Tells the storage to speed up well before the budget for unstored
     /// records would block writes.
     pub(crate) fn note_logged(&self, unstored_bytes: usize, budget: usize) {

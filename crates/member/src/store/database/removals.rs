@@ -5,7 +5,7 @@
 //!                                                                                  └──> take: one slice per commit
 //!                                           batch empty: write finishedCompactRev and respond <──┘
 //! ```
-//! A batch is sorted by revision when the sweep ends, because neighbouring revisions share pages. Batches are removed in
+//! A batch is sorted by revision when the sweep ends, because neighbouring revisions share a span. Batches are removed in
 //! order, so older records of a key are removed first (see [`Sweep::dropped`](etched_mvcc::Sweep)).
 
 use bytes::Bytes;

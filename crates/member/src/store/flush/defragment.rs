@@ -33,8 +33,7 @@ use crate::store::database::Store;
 /// Bytes of records that are copied in one step. A step takes some milliseconds.
 const STEP_BYTES: usize = 1 << 20;
 /// The number of throttled steps is limited to this multiple of the number of steps needed to copy the initial file.
-/// Otherwise a throttled copy might never finish under a load that writes as fast as the copy proceeds. The limit is
-/// generous, because a step counts the uncompressed size of its records.
+/// Otherwise a throttled copy might never finish under a load that writes as fast as the copy proceeds.
 const THROTTLED_STEPS_FACTOR: u64 = 6;
 
 /// How long a requested defragmentation waits for a compaction. This leaves most of etcdctl's timeout for the copy.

@@ -2,7 +2,7 @@
 //! WAL.
 //!
 //! ```text
-//! a step does not fit ──> free_space: commit only removals and checkpoints ──> retry the step
+//! a step does not fit ──> free_space: commit only removals, cleaning and checkpoints ──> retry the step
 //!   └── fails again ──> NOSPACE rejects new data; the step may use more of the reserved space
 //!         └── fails again ──> deletions are rejected too (see `deletions`); the step may use even more
 //!               └── fails again ──> pause until the operator frees space
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use etched_storage::{Durability, Error as StorageError, Margin};
 
-use super::{Flusher, free_space};
+use super::{CLEANING_BYTES, Flusher, free_space};
 use crate::state::clock;
 use crate::store::database::disk_state::FileState;
 use crate::store::database::flush_queue::FlushStep;
@@ -26,6 +26,8 @@ use crate::store::database::flush_queue::FlushStep;
 pub(super) const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of consecutive idle checkpoints that can still free space; see [`Flusher::idle_checkpoints`].
 const USEFUL_CHECKPOINTS: u32 = 2;
+/// Steps of the cleaner after which the waiting commit is tried again.
+const CLEANINGS_MAX: u32 = 16;
 /// Deletions are accepted again when there is space for this many bytes of tombstones.
 const TOMBSTONES_BYTES: u64 = 1 << 20;
 
@@ -80,12 +82,16 @@ impl Flusher {
         Ok(())
     }
 
-    /// Removes records that earlier steps made obsolete, and writes checkpoints until they free no more space. Returns
-    /// whether any space was freed.
+    /// Removes records that earlier steps made obsolete, cleans their blocks, and writes checkpoints until they free no
+    /// more space. Returns whether any space was freed.
     fn free_space(&mut self) -> Result<bool, StorageError> {
         self.member.store.flush.take_dropped(&mut self.removals);
         let mut has_freed = false;
-        while self.removals.has_next() || self.idle_checkpoints < USEFUL_CHECKPOINTS {
+        let mut cleanings = 0..CLEANINGS_MAX;
+        while self.removals.has_next()
+            || cleanings.next().is_some() && self.clean(CLEANING_BYTES, Margin::None)?
+            || self.idle_checkpoints < USEFUL_CHECKPOINTS
+        {
             let mut step = FlushStep::default();
             self.take_slice(&mut step.commit);
             self.unsynced_since.get_or_insert_with(clock::now);

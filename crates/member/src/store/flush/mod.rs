@@ -13,6 +13,9 @@
 //! 4. A compacted record is removed from the file only once the file contains the newer records and the compaction's
 //!    row. The last commit before shutdown may both write those and remove the record.
 //!
+//! A removal only marks a record as dead. Between commits, the flusher lets the storage rewrite the emptiest blocks,
+//! until the dead records are within their bound.
+//!
 //! When the disk is full, see `full_disk`.
 
 #[cfg(test)]
@@ -30,7 +33,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use etched_proto::raftpb::ConfState;
-use etched_storage::{Applied, Commit, Durability, Error as StorageError};
+use etched_storage::{Activity, Applied, Commit, Durability, Error as StorageError, Margin};
 use etched_wal::SnapshotMark;
 
 use crate::raft::interface::event::Event;
@@ -40,16 +43,19 @@ use crate::store::database::flush_queue::{FlushStep, notify_committed};
 use crate::store::database::removals;
 use crate::store::database::removals::RecordRemovals;
 
-/// A checkpoint is due after this many records have been removed. Their space cannot be reused until that checkpoint.
-const CHECKPOINT_REMOVED: usize = 100_000;
-/// A checkpoint is also due when the removed bytes reach the store's size divided by this, and at least
-/// [`REMOVED_BYTES_MIN`].
-const REMOVED_BYTES_DIVISOR: u64 = 128;
-const REMOVED_BYTES_MIN: u64 = 1 << 20;
+/// A checkpoint is due when the freed bytes reach the store's size divided by this, and at least [`FREED_BYTES_MIN`].
+/// Their space cannot be reused until that checkpoint, so it is due sooner on a nearly full disk.
+const FREED_BYTES_DIVISOR: u64 = 64;
+const FREED_BYTES_MIN: u64 = 1 << 20;
+/// Bytes of live records that the cleaner rewrites between two commits.
+const CLEANING_BYTES: u64 = 2 << 20;
 /// A checkpoint is due this long after the first change, so that a server without load restarts quickly.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(300);
-/// Checkpoint delay when a page count is due. Pages can be counted only at a checkpoint.
-const COUNT_DELAY: Duration = Duration::from_secs(1);
+/// The delay is this short once the store's size divided by [`CHANGED_BYTES_DIVISOR`] has changed, and at least
+/// [`CHANGED_BYTES_MIN`]. Only a checkpoint makes the file's size on the disk follow its contents.
+const SHORT_DELAY: Duration = Duration::from_secs(1);
+const CHANGED_BYTES_DIVISOR: u64 = 16;
+const CHANGED_BYTES_MIN: u64 = 256 << 10;
 /// Number of records that one commit removes on a full disk. Each removal may occupy an additional page until the next
 /// checkpoint.
 const FULL_DISK_SLICE: usize = removals::SLICE / 8;
@@ -65,9 +71,13 @@ pub struct Flusher {
     checkpoint_log_bytes: u64,
     log_bytes: u64,
     removals: RecordRemovals,
-    /// Records removed since the last checkpoint.
-    removed: usize,
-    /// Set if the last checkpoint contained many removals. Their pages become free only after another checkpoint.
+    /// Set while the dead records exceed their bound, unless the cleaner must wait for space or for a reader.
+    is_cleaning: bool,
+    /// When a cleaner that must wait tries again.
+    cleaning_retry: Option<Instant>,
+    /// The storage's counters at the last checkpoint.
+    checkpoint_activity: Activity,
+    /// Set if the last checkpoint deleted many blocks. Their pages become free only after another checkpoint.
     frees_pages: bool,
     /// When the first change after the last checkpoint was committed.
     unsynced_since: Option<Instant>,
@@ -88,13 +98,15 @@ impl Flusher {
         member.raft.status.stored.store(applied.index, Ordering::Release);
         member.store.flush.compaction_stored(member.reader.compact_revision());
         let flusher = Self {
+            is_cleaning: member.store.storage.needs_cleaning(),
+            cleaning_retry: None,
+            checkpoint_activity: member.store.file_sizes.measured().activity,
             member,
             applied,
             conf_state,
             checkpoint_log_bytes: 0,
             log_bytes: 0,
             removals: RecordRemovals::default(),
-            removed: 0,
             frees_pages: false,
             unsynced_since: None,
             idle_checkpoints: 0,
@@ -127,7 +139,6 @@ impl Flusher {
     }
 
     fn write_until_stopped(&mut self) -> Result<(), StorageError> {
-        self.member.store.count_pages()?;
         self.measure_deletion_space()?;
         while self.write_next_step(None)? {
             if self.paused_until.take().is_some() {
@@ -147,18 +158,24 @@ impl Flusher {
     }
 
     fn checkpoint_at(&self) -> Option<Instant> {
-        let is_soon = self.has_backlog || self.member.store.storage.uncounted_bytes() > 0;
-        Some(self.unsynced_since? + if is_soon { COUNT_DELAY } else { CHECKPOINT_DELAY })
+        let sizes = self.member.store.file_sizes.measured();
+        let changed = sizes.activity.changed_bytes - self.checkpoint_activity.changed_bytes;
+        let is_soon = self.has_backlog
+            || changed > CHANGED_BYTES_MIN.max(sizes.live_bytes / CHANGED_BYTES_DIVISOR);
+        Some(self.unsynced_since? + if is_soon { SHORT_DELAY } else { CHECKPOINT_DELAY })
     }
 
     /// Returns the time at which the flusher has work to do even if no new changes arrive.
     fn next_deadline(&self) -> Option<Instant> {
-        let removal_at = self.removals.is_due().then(clock::now);
+        let removal_at = (self.removals.is_due() || self.is_cleaning).then(clock::now);
         let watches_space = self.was_full()
             || self.member.store.lease_reserve() > deletions::GUARANTEED_TOMBSTONE_BYTES;
         let space_check_at =
             (watches_space && !self.removals.has_next()).then_some(self.next_space_check);
-        [self.checkpoint_at(), removal_at, space_check_at].into_iter().flatten().min()
+        [self.checkpoint_at(), removal_at, space_check_at, self.cleaning_retry]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Whether [`Self::run`] would write a step now.
@@ -173,12 +190,13 @@ impl Flusher {
     pub fn write_next_step(&mut self, deadline: Option<Instant>) -> Result<bool, StorageError> {
         let wake_at = [self.next_deadline(), deadline].into_iter().flatten().min();
         let (mut step, is_last) = self.member.store.flush.next_step(wake_at);
+        self.cleaning_retry = None;
         self.take_removals(&mut step, is_last);
         let log_bytes = step.log_bytes.max(self.log_bytes);
         let available_bytes = self.limit_waiting_bytes();
         let due = log_bytes.saturating_sub(self.checkpoint_log_bytes)
             >= free_space::checkpoint_log_bytes(&self.member.config, available_bytes)
-            || self.removals_need_checkpoint()
+            || self.has_freed_much()
             || self.frees_pages
             // Checkpoint membership changes. Replaying them with a lower `--max-learners` would reject a learner that
             // was already added.
@@ -186,6 +204,7 @@ impl Flusher {
             || self.checkpoint_at().is_some_and(|at| at <= clock::now())
             || self.lacks_space();
         let durability = if is_last || due { Durability::Checkpoint } else { Durability::Buffered };
+        let added_bytes = step.commit.record_bytes();
         let should_continue = match self.commit(step, durability) {
             // Give up, because the member is stopping. The next startup replays these entries from the WAL.
             Err(StorageError::NoSpace { usable: true, .. })
@@ -204,13 +223,13 @@ impl Flusher {
             outcome => {
                 let should_continue = outcome? && !is_last;
                 if should_continue {
+                    self.clean_after_step(added_bytes)?;
                     self.recheck_space()?;
                 }
                 should_continue
             }
         };
         if should_continue {
-            self.member.store.count_pages()?;
             self.release_space_to_log()?;
             self.measure_deletion_space()?;
             if !self.was_full() {
@@ -229,17 +248,40 @@ impl Flusher {
         Ok(should_continue)
     }
 
-    /// Returns whether enough records have been removed since the last checkpoint to justify another checkpoint. Until
+    /// Returns whether enough blocks have been deleted since the last checkpoint to justify another checkpoint. Until
     /// then, the file grows instead of reusing their pages.
-    fn removals_need_checkpoint(&self) -> bool {
-        if self.removed == 0 {
-            return false;
+    fn has_freed_much(&self) -> bool {
+        let sizes = self.member.store.file_sizes.measured();
+        let freed = sizes.activity.freed_bytes - self.checkpoint_activity.freed_bytes;
+        let by_space = self.member.store.flush.disk_capacity_bytes() as u64;
+        freed >= FREED_BYTES_MIN.max(by_space.min(sizes.live_bytes / FREED_BYTES_DIVISOR))
+    }
+
+    /// The cleaner waits until a compaction has marked all its records, because it can then choose emptier blocks. A
+    /// member that falls behind may never get there, and must clean faster than it adds records.
+    fn clean_after_step(&mut self, added_bytes: u64) -> Result<(), StorageError> {
+        if self.member.store.flush.is_behind() {
+            self.clean(CLEANING_BYTES.max(2 * added_bytes), Margin::Data)?;
+        } else if !self.removals.has_next() {
+            self.clean(CLEANING_BYTES, Margin::Data)?;
         }
-        let live_bytes = self.member.store.file_sizes.measured().live_bytes;
-        let mean = live_bytes / self.member.store.storage.view().counts().records.max(1);
-        let bytes = mean.saturating_mul(self.removed as u64);
-        self.removed >= CHECKPOINT_REMOVED
-            || bytes >= REMOVED_BYTES_MIN.max(live_bytes / REMOVED_BYTES_DIVISOR)
+        Ok(())
+    }
+
+    /// Rewrites about `bytes` of live records if the dead ones exceed their bound. Returns whether it did.
+    fn clean(&mut self, bytes: u64, margin: Margin) -> Result<bool, StorageError> {
+        let store = &self.member.store;
+        let has_cleaned = store.storage.clean(bytes, margin)?;
+        let has_more = store.storage.needs_cleaning();
+        self.is_cleaning = has_more && has_cleaned;
+        self.cleaning_retry = has_more.then(|| clock::now() + full_disk::SPACE_CHECK_INTERVAL);
+        if has_cleaned {
+            store.measure_file();
+            self.has_backlog = store.storage.has_backlog();
+            self.unsynced_since.get_or_insert_with(clock::now);
+            self.idle_checkpoints = 0;
+        }
+        Ok(has_cleaned)
     }
 
     /// Writes the oldest waiting step on this thread.
@@ -320,7 +362,6 @@ impl Flusher {
         }
         self.applied = commit.applied;
         self.log_bytes = log_bytes;
-        self.removed += commit.removed.len();
         self.conf_state = commit.conf_state.or(self.conf_state.take());
         self.member.store.measure_file();
         // A thread that sees the removals as done must also see the resulting size.
@@ -336,8 +377,8 @@ impl Flusher {
             return;
         }
         self.unsynced_since = None;
-        self.frees_pages = self.removals_need_checkpoint();
-        self.removed = 0;
+        self.frees_pages = self.has_freed_much();
+        self.checkpoint_activity = self.member.store.file_sizes.measured().activity;
         self.checkpoint_log_bytes = self.log_bytes;
         let mark = SnapshotMark {
             index: self.applied.index,
@@ -349,8 +390,11 @@ impl Flusher {
         }
     }
 
-    /// Answers physical compactions whose old records are all removed from the file.
+    /// Answers physical compactions whose old records are all marked as dead, once the dead bytes are within their bound.
     fn notify_compaction_waiters(&mut self) {
+        if self.is_cleaning {
+            return;
+        }
         let waiters = self.removals.take_waiters();
         if !waiters.is_empty() {
             self.member.raft.inbox.push(Event::RecordsRemoved(waiters));

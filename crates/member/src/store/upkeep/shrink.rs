@@ -33,6 +33,7 @@ const BACKOFF_MAX: Duration = Duration::from_hours(24);
 /// The store's sizes at one periodic check.
 #[derive(Debug, Clone, Copy)]
 struct Sample {
+    /// Without the dead records, which the cleaner bounds, and which would return after a copy.
     file_bytes: u64,
     /// The size in bytes that a defragmented copy of the file would have.
     live_bytes: u64,
@@ -133,8 +134,8 @@ pub(crate) async fn run(
 fn sample(store: &Store, reader: &Reader, rank: usize) -> Sample {
     let sizes = store.file_sizes.measured();
     Sample {
-        file_bytes: sizes.file_bytes,
-        live_bytes: sizes.copy_bytes + reader.memory_bytes() as u64,
+        file_bytes: sizes.file_bytes.saturating_sub(sizes.dead_bytes),
+        live_bytes: sizes.live_bytes + reader.memory_bytes() as u64,
         quota_bytes: store.quota_bytes,
         rank: rank as u32,
     }

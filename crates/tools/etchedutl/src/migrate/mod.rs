@@ -23,7 +23,7 @@ use etched_command_line::flags;
 use etched_command_line::go_values::io_reason;
 use etched_datadir::etcd_release::Release;
 use etched_datadir::export::{Export, Exported, export_for};
-use etched_datadir::offline::{Offline, free_beside, store_file};
+use etched_datadir::offline::{ConversionNeeds, Offline, free_beside, store_file};
 use etched_datadir::paths::Paths;
 use etched_datadir::progress::Progress;
 use etched_datadir::takeover::{EtcdDirectory, check as check_take_over};
@@ -39,9 +39,9 @@ flags! {
     const OWN_FLAGS;
 
     CHECK = "check", bool, "",
-        "Check whether etched can convert an etcd data directory, without changing it";
+        "Check whether etched can convert the data directory of etcd or of an older etched, without changing it";
     DATA_DIR = "data-dir", String, "",
-        "Required, except with --snapshot-file. The etcd data directory for --check, a copy of it for --rehearse, the etched data directory for --to, or the new directory for --from";
+        "Required, except with --snapshot-file. The data directory for --check, a copy of it for --rehearse, the etched data directory for --to, or the new directory for --from";
     OUT_DIR = "out-dir", String, "",
         "With --to: the new data directory to create. Required unless --in-place is set";
     TO = "to", String, "",
@@ -243,12 +243,13 @@ fn check(args: &ParsedArguments) -> Result<String, Failure> {
     require_store(Path::new(data_dir)).map_err(Failure::Failed)?;
     let caveats = review_start(args)?;
     if Offline::is_store(&store).unwrap_or(false) {
-        return Ok(match format {
-            Format::Json => "{\"isEtched\":true}\n".to_owned(),
-            _ => format!(
-                "{data_dir} already is a data directory of etched; no conversion is needed\n"
-            ),
-        });
+        let needs = Offline::conversion_needs(&store).map_err(|error| {
+            Failure::Failed(format!(
+                "cannot check {data_dir}: {}",
+                sanitize::line(&error.to_string())
+            ))
+        })?;
+        return own_directory_text(data_dir, needs, format);
     }
     let started_at = Instant::now();
     let examine = |progress: &Arc<Progress>| {
@@ -322,6 +323,38 @@ fn low_space_warning(database_bytes: u64, free_bytes: u64) -> String {
     format!(
         "only {free_bytes} bytes are free on that disk; if that is not enough, etched will fail to start and leave the directory unchanged\n"
     )
+}
+
+/// Describes a data directory of etched. Fails if its database has an old format, and the copy would not fit.
+fn own_directory_text(
+    data_dir: &str,
+    needs: Option<ConversionNeeds>,
+    format: Format,
+) -> Result<String, Failure> {
+    let Some(ConversionNeeds { format: old, data_bytes, needed_bytes, available_bytes }) = needs
+    else {
+        return Ok(match format {
+            Format::Json => "{\"isEtched\":true}\n".to_owned(),
+            _ => format!(
+                "{data_dir} already is a data directory of etched; no conversion is needed\n"
+            ),
+        });
+    };
+    let seconds = estimated_conversion_time(data_bytes).as_secs_f64();
+    let summary = format!(
+        "{data_dir} is a data directory of etched with store format {old}, which the next start converts\n\
+         the conversion will take about {seconds:.1} s and needs {} MB of free disk space; {} MB are free",
+        needed_bytes.div_ceil(1_000_000),
+        available_bytes / 1_000_000
+    );
+    match format {
+        _ if available_bytes < needed_bytes => Err(Failure::Failed(summary)),
+        Format::Json => Ok(format!(
+            "{{\"isEtched\":true,\"storeFormat\":{old},\"databaseBytes\":{data_bytes},\
+             \"neededBytes\":{needed_bytes},\"freeBytes\":{available_bytes},\"takeOverSeconds\":{seconds:.3}}}\n"
+        )),
+        _ => Ok(summary + "\n"),
+    }
 }
 
 fn text(

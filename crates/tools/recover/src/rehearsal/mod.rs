@@ -142,11 +142,7 @@ pub fn rehearse(
         rollback: compare(&database)?,
         conversion,
         memory_bytes,
-        store_bytes: storage
-            .count_pages()
-            .and_then(|_| storage.sizes())
-            .map_err(context(BAD_WORK))?
-            .live_bytes,
+        store_bytes: storage.sizes().map_err(context(BAD_WORK))?.live_bytes,
         rollback_bytes: database.size(),
     })
 }
