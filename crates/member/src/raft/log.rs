@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 
 use crate::raft::interface::event::Event;
 use crate::raft::interface::inbox::Inbox;
+use crate::raft::sync_pace::SyncPace;
 use crate::state::background::spawn_permanent;
 use crate::state::clock;
 use crate::state::member::MemberState;
@@ -78,6 +79,7 @@ struct LockedWriter<D: Disk> {
     writer: Option<Writer<D>>,
     /// Durations of the last write; kept to reuse the allocation.
     times: IoTimes,
+    pace: SyncPace,
     next_reserve: Instant,
     /// Size in bytes of the largest write for which WAL space must be reserved.
     largest: u64,
@@ -96,6 +98,7 @@ impl<D: Disk> Log<D> {
             let writer = LockedWriter {
                 writer: Some(writer),
                 times: IoTimes::default(),
+                pace: SyncPace::default(),
                 next_reserve: clock::now(),
                 largest: member.config.max_request_bytes as u64 + REQUEST_HEAD_BYTES,
             };
@@ -123,6 +126,11 @@ impl<D: Disk> Log<D> {
             .map_err(|error| self.shared_log.record_error(error))?;
         locked.observe(&self.shared_log.member);
         Ok(output)
+    }
+
+    /// On a throttled disk, lets more events arrive before the next sync. Used only by a single member.
+    pub(super) fn collect_writes(&self) {
+        self.shared_log.collect_writes(&self.shared_log.member.raft.inbox);
     }
 
     /// Preallocates the next WAL file if necessary. Used only by a single member.
@@ -241,12 +249,22 @@ impl<D: Disk> SharedLog<D> {
         let mut retry_at = None;
         loop {
             self.jobs.wait(retry_at);
+            self.collect_writes(&self.jobs);
             if !self.write_waiting(&mut jobs).inspect_err(|_| self.jobs.close())? {
                 return Ok(());
             }
             let now = clock::now();
             retry_at = Some(self.reserve(now)).filter(|at| *at > now);
         }
+    }
+
+    fn collect_writes<E>(&self, queue: &Inbox<E>) {
+        let Some(pause) = self.writer.lock().pace.pause(clock::now()) else { return };
+        std::thread::sleep(pause / 2);
+        let halfway = queue.len();
+        std::thread::sleep(pause / 2);
+        let was_useful = queue.len() > halfway;
+        self.writer.lock().pace.on_pause(was_useful);
     }
 
     /// Preallocates the next WAL file once the current file has only enough room left for the largest write. Returns
@@ -358,8 +376,11 @@ impl<D: Disk> LockedWriter<D> {
         let writer = self.writer.as_mut().expect("the WAL writer is open until shutdown");
         writer.take_times(&mut self.times);
         member.timings.logged(writer.last_index(), &self.times);
-        member.raft.status.wal_bytes.store(writer.bytes(), Ordering::Relaxed);
-        member.metrics.wal_latency.end_write(clock::now(), &self.times.syncs);
+        let before = member.raft.status.wal_bytes.swap(writer.bytes(), Ordering::Relaxed);
+        let bytes = writer.bytes().saturating_sub(before);
+        let now = clock::now();
+        member.metrics.wal_latency.end_write(now, &self.times.syncs);
+        self.times.syncs.iter().for_each(|took| self.pace.on_sync(now, *took, bytes));
         observe(&self.times, &member.metrics);
         report_slow_disk(&self.times, &member.config, &member.metrics);
     }

@@ -56,6 +56,7 @@ mod run;
 #[cfg(any(test, feature = "testing"))]
 pub mod stepped;
 mod store_stall;
+mod sync_pace;
 #[cfg(test)]
 mod tests;
 pub(crate) mod waiters;

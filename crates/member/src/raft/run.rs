@@ -53,6 +53,7 @@ impl<D: Disk> RaftThread<D> {
                 }
             }
             self.member.raft.inbox.wait(self.next_deadline());
+            self.log.collect_writes();
             self.member.raft.inbox.take(&mut events);
             self.handle_events(&mut events)?;
         }

@@ -23,9 +23,9 @@ const PIECE_BLOCKS_MAX: u32 = 128;
 /// A piece that takes this long indicates that the disk is throttled.
 const THROTTLED_PIECE: Duration = Duration::from_millis(25);
 const THROTTLED_TIME: Duration = Duration::from_secs(30);
-/// Minimum time per run and per block on a throttled disk. This limits writeback to 1,250 IOPS and 60 MB/s.
+/// Minimum time per run and per block on a throttled disk. This limits writeback to 1,250 IOPS and 85 MB/s.
 const THROTTLED_RUN: Duration = Duration::from_micros(800);
-const THROTTLED_BLOCK: Duration = Duration::from_micros(68);
+const THROTTLED_BLOCK: Duration = Duration::from_micros(48);
 /// An unthrottled disk is limited to 400 MB/s, because a WAL fsync also flushes the disk's cache.
 const FAST_BLOCK: Duration = Duration::from_micros(10);
 /// A sync stops pausing after this long, so that the store does not appear to hang.

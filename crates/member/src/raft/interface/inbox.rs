@@ -99,6 +99,10 @@ impl<E> Inbox<E> {
         }
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.queue.lock().events.len()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.queue.lock().events.is_empty()
     }
