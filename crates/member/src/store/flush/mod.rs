@@ -391,8 +391,9 @@ impl Flusher {
     }
 
     /// Answers physical compactions whose old records are all marked as dead, once the dead bytes are within their bound.
+    /// They do not wait for the cleaner once the next compaction is ready, because it might then never be idle.
     fn notify_compaction_waiters(&mut self) {
-        if self.is_cleaning {
+        if self.is_cleaning && !self.removals.has_next() {
             return;
         }
         let waiters = self.removals.take_waiters();
