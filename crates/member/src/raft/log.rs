@@ -258,13 +258,17 @@ impl<D: Disk> SharedLog<D> {
         }
     }
 
+    /// Never waits for the writer's lock. The flusher may hold it while its fsync hangs, and only `write` reports that.
     fn collect_writes<E>(&self, queue: &Inbox<E>) {
-        let Some(pause) = self.writer.lock().pace.pause(clock::now()) else { return };
+        let pause = self.writer.try_lock().and_then(|locked| locked.pace.pause(clock::now()));
+        let Some(pause) = pause else { return };
         std::thread::sleep(pause / 2);
         let halfway = queue.len();
         std::thread::sleep(pause / 2);
         let was_useful = queue.len() > halfway;
-        self.writer.lock().pace.on_pause(was_useful);
+        if let Some(mut locked) = self.writer.try_lock() {
+            locked.pace.on_pause(was_useful);
+        }
     }
 
     /// Preallocates the next WAL file once the current file has only enough room left for the largest write. Returns
