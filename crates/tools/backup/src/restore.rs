@@ -25,6 +25,7 @@ use etched_datadir::progress::Progress;
 use etched_datadir::restore::{Restore, io};
 use etched_keys::KeyRange;
 use etched_mvcc::Revision;
+use etched_proto::authpb::User;
 use etched_proto::leasepb::Lease;
 use prost::Message as _;
 
@@ -140,6 +141,8 @@ struct Contents {
     view: View,
     /// The revision at which to compact during the import, if it is above the snapshot's compact revision.
     compaction: Option<i64>,
+    /// Whether authentication was enabled between the snapshot and the revision, and the snapshot's users allow that.
+    enables_auth: bool,
     unknown_leases: Cell<usize>,
 }
 
@@ -178,15 +181,17 @@ impl Contents {
             HistoryRetention::From(floor) => floor.max(view.base().floor),
         };
         let has_users = is_known && auth.is_none_or(|auth| auth == view.auth);
+        let enables_auth =
+            auth.is_some_and(|auth| auth.enabled) && !view.auth.enabled && has_root(&view)?;
         let restored = Restored {
             damaged_bases: view.damages().to_vec(),
             stale_auth_time: (!has_users).then_some(view.base().time),
-            auth: view.auth,
+            auth: Auth { enabled: view.auth.enabled || enables_auth, ..view.auth },
             unknown_leases: 0,
             floor,
         };
         let compaction = (floor > view.base().floor).then_some(floor);
-        Ok((Self { view, compaction, unknown_leases: Cell::default() }, restored))
+        Ok((Self { view, compaction, enables_auth, unknown_leases: Cell::default() }, restored))
     }
 
     fn import_all(&self, importer: &mut Import<'_, '_>) -> Result<(), Error> {
@@ -209,6 +214,9 @@ impl Contents {
             self.unknown_leases.update(|count| count + usize::from(ttl.is_none()));
             let lease = Lease { id, ttl: ttl.unwrap_or(UNKNOWN_TTL), remaining_ttl: 0 };
             importer.pair(etcd::LEASE, &id.to_be_bytes(), lease.encode_to_vec().into())?;
+        }
+        if self.enables_auth {
+            importer.pair(etcd::AUTH, b"authEnabled", Bytes::from_static(&[1]))?;
         }
         if let Some(main) = self.compaction {
             let mut buffer = [0; etcd::Revision::BYTES_MAX];
@@ -300,6 +308,14 @@ async fn auth_at(
     // Compare the auth revisions too, because an old base looks new if the clock was ahead when it was written.
     let is_later = |auth: &Auth| state.auth.is_none_or(|current| auth.revision >= current.revision);
     Ok(base_auth.filter(is_later).or(state.auth))
+}
+
+/// Whether the snapshot has the administrator that authentication requires.
+fn has_root(view: &View) -> Result<bool, Error> {
+    let users = view.database.root().bucket(etcd::AUTH_USERS.as_bytes())?;
+    let root = users.map(|users| users.get(b"root")).transpose()?.flatten();
+    let root = root.and_then(|root| User::decode(&*root).ok());
+    Ok(root.is_some_and(|root| root.roles.iter().any(|role| role == "root")))
 }
 
 /// Returns the index of the first base whose auth state is `auth`. Only snapshots contain passwords, so the best match
