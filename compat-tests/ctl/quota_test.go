@@ -13,6 +13,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -22,6 +23,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3election/v3electionpb"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -334,6 +336,31 @@ func TestEtcdMemberEnforcesNoQuotaAndKeepsTheSameData(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, left.Kvs, 1)
 	require.Equal(t, quotasKey, string(left.Kvs[0].Key))
+}
+
+func TestDeletionOfAllKeysAtALaggingMemberSparesTheFirstQuota(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	kinds := []harness.Kind{harness.Etched, harness.Etched, harness.Etched}
+	members := leader(t, harness.StartCluster(t, kinds, harness.StableLeader).Members)
+	client, lagging := harness.ClientOf(t, members[0]), members[1].Dial(t)
+	askMember(t, members[1], "quota", "set", "/a/", "1MiB")
+	stored, err := client.Get(t.Context(), quotasKey)
+	require.NoError(t, err)
+	everything := &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
+	// The request races with the log entry of the quota, so one round may not show a fault.
+	for range 10 {
+		askMember(t, members[1], "quota", "remove", "/a/")
+		call, err := lagging.NewStream(t.Context(), &grpc.StreamDesc{}, pb.KV_DeleteRange_FullMethodName)
+		require.NoError(t, err)
+		require.NoError(t, syscall.Kill(members[1].Pid(), syscall.SIGSTOP))
+		_, err = client.Put(t.Context(), quotasKey, string(stored.Kvs[0].Value))
+		require.NoError(t, err)
+		require.NoError(t, call.SendMsg(everything))
+		require.NoError(t, syscall.Kill(members[1].Pid(), syscall.SIGCONT))
+		require.NoError(t, call.RecvMsg(&pb.DeleteRangeResponse{}))
+		require.Len(t, listQuotas(t, members[1]).Quotas, 1)
+	}
 }
 
 // With -v, this prints the operator's commands.
