@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use etched_tls::TlsInfo;
 
+use crate::endpoint::Endpoint;
+
 /// The endpoints of a cluster, and the credentials for it.
 #[derive(Clone, Default)]
 pub struct ClientConfig {
@@ -49,10 +51,7 @@ impl Default for Timeouts {
 impl ClientConfig {
     /// Whether an endpoint without a scheme uses TLS. It does if any TLS option is set, or another endpoint uses TLS.
     pub(crate) fn is_secure(&self) -> bool {
-        let has_tls = |endpoint: &String| {
-            let scheme = endpoint.trim().split(':').next().unwrap_or_default();
-            endpoint.contains(":/") && ["https", "unixs"].contains(&&*scheme.to_lowercase())
-        };
+        let has_tls = |endpoint: &String| Endpoint::parse(endpoint, false).secure;
         self.tls != TlsInfo::default()
             || self.skip_verify
             || self.needs_tls
@@ -82,7 +81,7 @@ mod tests {
             ClientConfig { skip_verify: true, ..ClientConfig::default() },
             ClientConfig { needs_tls: true, ..ClientConfig::default() },
             ClientConfig {
-                endpoints: vec!["https://a:1".into(), "b:1".into()],
+                endpoints: vec!["HTTPS://a:1".into(), "b:1".into()],
                 ..ClientConfig::default()
             },
         ] {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use etched_client::endpoint::Endpoint;
 use etched_conditions::Impairment;
 use etched_proto::etcdserverpb as pb;
 use etched_tls::Expiry;
@@ -26,7 +27,7 @@ pub(crate) const ALL: (&str, &str) = ("", "");
 
 /// Whether the URL requires TLS.
 pub(crate) fn is_secure(url: &str) -> bool {
-    url.starts_with("https:") || url.starts_with("unixs:")
+    Endpoint::parse(url, false).secure
 }
 
 /// The reason why an endpoint does not respond.
