@@ -3,6 +3,7 @@ package ctl
 import (
 	"encoding/json"
 	"fmt"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -128,6 +129,15 @@ func TestMigrateCheckReportsWhatTheConversionOfAnOlderFormatNeeds(t *testing.T) 
 	var report struct{ StoreFormat, NeededBytes, FreeBytes int64 }
 	require.NoError(t, json.Unmarshal([]byte(check("-w", "json")), &report))
 	require.True(t, report.StoreFormat == 3 && 0 < report.NeededBytes && report.NeededBytes < report.FreeBytes, "%+v", report)
+
+	require.Contains(t, check(), "were not checked: add --settings")
+	settings := filepath.Join(dir, "etched.env")
+	require.NoError(t, os.WriteFile(settings, []byte("ETCD_ROOT_PASSWORD=secret\nETCD_DATA_DIR=/elsewhere\n"), 0o600))
+	for _, format := range []string{"simple", "json"} {
+		printed := check("--settings", settings, "-w", format)
+		require.Contains(t, printed, "a root password is set")
+		require.Contains(t, printed, "the settings specify /elsewhere")
+	}
 
 	served := harness.Start(t, harness.Etched, "--data-dir", data)
 	require.NotEmpty(t, served.Lines("converting the database"))

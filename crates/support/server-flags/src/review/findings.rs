@@ -32,6 +32,8 @@ pub struct MemberSettings {
     pub has_config_file: bool,
     /// Whether `ETCD_FEATURE_GATES` is set, in which case passing `--feature-gates` as well would be an error.
     pub has_gates_variable: bool,
+    /// Whether `ETCD_ROOT_PASSWORD` or `ETCD_ROOT_PASSWORD_FILE` is set.
+    pub has_root_password: bool,
     /// Whether etcd serves the v2 API with these settings.
     pub serves_v2: bool,
     /// The storage quota. `None` means unlimited.

@@ -86,6 +86,7 @@ fn check_all(invocations: &[Invocation], directory: Option<(&Directory, MoveChec
             combined.member.into_iter().chain(review.member).reduce(|first, next| MemberSettings {
                 data_dir: None,
                 wal_dir: None,
+                has_root_password: first.has_root_password || next.has_root_password,
                 serves_v2: first.serves_v2 || next.serves_v2,
                 quota_bytes: first.quota_bytes.into_iter().chain(next.quota_bytes).min(),
                 ..first
@@ -130,6 +131,7 @@ fn check(
             .map(|dir| if invocation.shares_path(&dir) { dir } else { "WAL_DIR".into() }),
         has_gates_variable: invocation.environment.contains_key("ETCD_FEATURE_GATES"),
         has_config_file,
+        has_root_password: environment::has_root_password(&invocation.environment),
         serves_v2,
         quota_bytes: config.quota_bytes,
         timing: (config.heartbeat_interval, config.election_timeout),

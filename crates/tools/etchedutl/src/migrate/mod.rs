@@ -68,6 +68,10 @@ const MILLISECONDS_MIN: u64 = 100;
 /// Free space needed in addition to the new database. At startup, etched reserves space for the WAL and for deletions.
 const MARGIN_BYTES: u64 = 64 << 20;
 
+/// The check cannot read the users of a running member.
+const ROOT_PASSWORD_CAVEAT: &str = "a root password is set, so check that \"etcdctl auth status\" prints true; \
+    otherwise, enable authentication or remove the password, or etched may refuse to start";
+
 /// Whether the arguments select a supported mode of `migrate`, or request help.
 pub(crate) fn is_supported(arguments: &[String]) -> bool {
     arguments.iter().any(|word| {
@@ -249,7 +253,7 @@ fn check(args: &ParsedArguments) -> Result<String, Failure> {
                 sanitize::line(&error.to_string())
             ))
         })?;
-        return own_directory_text(data_dir, needs, format);
+        return own_directory_text(data_dir, needs, &caveats, format);
     }
     let started_at = Instant::now();
     let examine = |progress: &Arc<Progress>| {
@@ -307,6 +311,9 @@ fn review_start(args: &ParsedArguments) -> Result<Vec<String>, Failure> {
             )
         }));
     }
+    if member.has_root_password {
+        caveats.push(ROOT_PASSWORD_CAVEAT.to_owned());
+    }
     caveats.extend(review.notes);
     Ok(caveats)
 }
@@ -329,14 +336,16 @@ fn low_space_warning(database_bytes: u64, free_bytes: u64) -> String {
 fn own_directory_text(
     data_dir: &str,
     needs: Option<ConversionNeeds>,
+    caveats: &[String],
     format: Format,
 ) -> Result<String, Failure> {
+    let (lines, warnings) = (caveat_lines(caveats), serde_json::Value::from(caveats));
     let Some(ConversionNeeds { format: old, data_bytes, needed_bytes, available_bytes }) = needs
     else {
         return Ok(match format {
-            Format::Json => "{\"isEtched\":true}\n".to_owned(),
+            Format::Json => format!("{{\"isEtched\":true,\"warnings\":{warnings}}}\n"),
             _ => format!(
-                "{data_dir} already is a data directory of etched; no conversion is needed\n"
+                "{data_dir} already is a data directory of etched; no conversion is needed\n{lines}"
             ),
         });
     };
@@ -351,10 +360,15 @@ fn own_directory_text(
         _ if available_bytes < needed_bytes => Err(Failure::Failed(summary)),
         Format::Json => Ok(format!(
             "{{\"isEtched\":true,\"storeFormat\":{old},\"databaseBytes\":{data_bytes},\
-             \"neededBytes\":{needed_bytes},\"freeBytes\":{available_bytes},\"takeOverSeconds\":{seconds:.3}}}\n"
+             \"neededBytes\":{needed_bytes},\"freeBytes\":{available_bytes},\"takeOverSeconds\":{seconds:.3},\
+             \"warnings\":{warnings}}}\n"
         )),
-        _ => Ok(summary + "\n"),
+        _ => Ok(format!("{summary}\n{lines}")),
     }
+}
+
+fn caveat_lines(caveats: &[String]) -> String {
+    caveats.iter().map(|line| sanitize::line(line) + "\n").collect()
 }
 
 fn text(
@@ -392,7 +406,7 @@ fn text(
             elapsed.as_secs_f64(),
             start.as_secs_f64(),
             low_space_warning(*database_bytes, free_bytes),
-            caveats.iter().map(|line| sanitize::line(line) + "\n").collect::<String>()
+            caveat_lines(caveats)
         ),
     }
 }

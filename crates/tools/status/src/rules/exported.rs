@@ -90,8 +90,8 @@ const fn describe(condition: Condition) -> Option<[&'static str; 3]> {
         ],
         Condition::AuthDisabled => [
             "has a root password, but authentication is off",
-            "An operator has disabled authentication, and the password does not enable it again.",
-            "Every client has full access. If this is not intended, enable authentication.",
+            "The password does not enable it after \"etcdctl auth disable\", or on existing data.",
+            "Every client has full access. Enable authentication, or remove the password.",
         ],
         _ => return None,
     })
