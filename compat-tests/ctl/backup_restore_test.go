@@ -243,6 +243,8 @@ func TestARestoreOfKeysStopsAtAKeyThatWasChangedAfterItWasShown(t *testing.T) {
 		require.Contains(t, said, "delete a/new\n")
 		require.Contains(t, said, "2 to create, 149 to change, 1 to delete\nto delete: a/new\nThis takes 2 transactions, so it is not atomic.")
 		shown := said[strings.LastIndex(said, " ")+1 : len(said)-1]
+		_, note, _ := execute(t, "etchedutl", append([]string{"backup", "restore", "--from", b.place, "-w", "json"}, restore...)...)
+		require.Contains(t, note, "--shown "+shown+"\n")
 		from.Put("a/148", "3")
 		var complaint *exec.ExitError
 		_, err = b.command(append([]string{"restore", "--from", b.place, "--apply", "--shown", shown}, restore...)...).Output()

@@ -143,7 +143,12 @@ impl Restore<'_> {
         if args.get(&APPLY) {
             preview.apply(&ttls).await.map_err(stopped)?;
         }
-        report.summary(&self.result(&source, &preview.plan, has_keys.get()));
+        let result = self.result(&source, &preview.plan, has_keys.get());
+        // A script needs the value for `--shown`, but reads each line of the JSON output as a key.
+        if report.is_json && !args.get(&APPLY) {
+            report.note(&result);
+        }
+        report.summary(&result);
         Ok(())
     }
 
