@@ -482,6 +482,8 @@ restore() {
     activate_staged
     if ctl "$(members)" auth status 2>/dev/null | grep -q 'Status: false'; then
         echo "Warning: authentication is off, as in the snapshot. Until you enable it, every client has full access." >&2
+    elif [ "$(ctl "$(members)" user list 2>/dev/null)" = root ]; then
+        echo "Authentication is on, and root is the only user. Other clients need their users and roles."
     fi
 }
 
