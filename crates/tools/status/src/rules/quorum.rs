@@ -41,7 +41,8 @@ fn no_response(facts: &Facts<'_>) -> Finding {
         .evidence(sentences(probes.iter().map(describe)));
     if probes.iter().any(|probe| matches!(probe.failure, Some(Failure::Tls(_)))) {
         return finding.advise(
-            "Correct the flags or variables for TLS, or the certificates of the members.",
+            "Correct the flags or variables for TLS, or the certificates of the members. If \
+             \"etchedutl cluster\" issued a certificate that has expired, run \"etchedutl cluster renew\".",
             "etchedutl status --help",
         );
     }
