@@ -339,7 +339,8 @@ fn own_directory_text(
     caveats: &[String],
     format: Format,
 ) -> Result<String, Failure> {
-    let (lines, warnings) = (caveat_lines(caveats), serde_json::Value::from(caveats));
+    let lines = caveat_lines(caveats);
+    let warnings = serde_json::Value::from(caveats);
     let Some(ConversionNeeds { format: old, data_bytes, needed_bytes, available_bytes }) = needs
     else {
         return Ok(match format {
