@@ -42,7 +42,8 @@ fn no_response(facts: &Facts<'_>) -> Finding {
     if probes.iter().any(|probe| matches!(probe.failure, Some(Failure::Tls(_)))) {
         return finding.advise(
             "Correct the flags or variables for TLS, or the certificates of the members. If \
-             \"etchedutl cluster\" issued a certificate that has expired, run \"etchedutl cluster renew\".",
+             \"etchedutl cluster\" issued a certificate that has expired, run \"etchedutl cluster renew\", \
+             and then \"manage.sh install\".",
             "etchedutl status --help",
         );
     }
