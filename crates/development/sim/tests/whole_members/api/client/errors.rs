@@ -376,11 +376,18 @@ impl Evidence<'_> {
         // The client and the proxy each round the deadline down to milliseconds.
         let is_expired = |at: Instant| (at - Instant::now()).as_millis() <= 2;
         let is_short_of_memory = client.world.settings.budgets.limit.is_some();
+        let is_compacted = self.names_compacted_events() || self.is_watch_aborted_by_compaction();
         self.status.code() == Code::DeadlineExceeded && attempt.deadline.is_some_and(is_expired)
             || Exemption::SlowResponseCanceled
                 .covers(self.message_starts_with(SLOW_CLIENT) && is_short_of_memory)
-            || Exemption::UnreadEventsCompacted
-                .covers(self.names_compacted_events() && is_short_of_memory)
+            || Exemption::UnreadEventsCompacted.covers(is_compacted && is_short_of_memory)
+    }
+
+    /// Whether a watch stream was reset after a compaction. In the middle of a message, a member cannot send a status.
+    fn is_watch_aborted_by_compaction(&self) -> bool {
+        self.attempt.is(&rpc::WATCH)
+            && self.message_starts_with(ABORTED)
+            && self.states()[0].compacted < self.history.compacted()
     }
 
     /// Whether the error names an unread revision that a compaction has reached.
