@@ -249,7 +249,8 @@ def unpack_image(path: str, root: str) -> dict:
         [described] = json.loads(content_of(file, "manifest.json"))
         for layer in described["Layers"]:
             with tarfile.open(fileobj=file.extractfile(layer)) as content:
-                content.extractall(root)
+                # The image is our own. Other filters would refuse its absolute links, or change its owners and modes.
+                content.extractall(root, filter="fully_trusted")
         return json.loads(content_of(file, described["Config"]))["config"]
 
 
