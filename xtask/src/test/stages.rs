@@ -210,11 +210,11 @@ fn macos_amd64() -> Vec<Command> {
     let rust = tools::RUST_FOR_MACOS_AMD64;
     let Some(mut commands) = rust.installation() else { return rust.run(&[]) };
     let mut check = check_for(&rust, "etched", "x86_64-apple-darwin");
-    // Allow unstable features, because parking_lot needs three that became stable only in the next Rust release.
+    // Allow unstable features, because the code needs four that became stable only in the next Rust release.
     check.env("RUSTC_BOOTSTRAP", "1");
     check.env(
         "RUSTFLAGS",
-        "-Zcrate-attr=feature(atomic_try_update,cfg_select,ptr_as_ref_unchecked)",
+        "-Zcrate-attr=feature(atomic_try_update,cfg_select,if_let_guard,ptr_as_ref_unchecked)",
     );
     commands.push(check);
     commands
@@ -232,7 +232,7 @@ fn check_for(rust: &tools::Conda, package: &str, target: &str) -> Command {
     check.env("CARGO_BUILD_BUILD_DIR", built.join("systems"));
     check.env("RUSTC", rust.program().with_file_name("rustc"));
     let target = target.replace('-', "_");
-    check.env(format!("CC_{target}"), "true").env(format!("AR_{target}"), "true");
+    check.envs(["CC", "CXX", "AR"].map(|tool| (format!("{tool}_{target}"), "true")));
     check
 }
 

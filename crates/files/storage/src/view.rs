@@ -67,7 +67,9 @@ impl OpenFile {
             let mut rows = Vec::with_capacity(Table::ALL.len());
             let mut found = state.counts;
             for (table, count) in Table::ALL.into_iter().zip(&mut found.rows) {
-                *count = rows.push_mut(read_txn.open_table(table_definition(table))?).len()?;
+                let opened = read_txn.open_table(table_definition(table))?;
+                *count = opened.len()?;
+                rows.push(opened);
             }
             if found != state.counts {
                 let what = format!("row counts are {found:?}, committed were {:?}", state.counts);
