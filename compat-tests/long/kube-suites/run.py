@@ -114,7 +114,9 @@ class Result:
 
 def go(module: Path, *arguments: str | Path) -> str:
     """What a command of Go prints. The compiler is faster if it collects garbage less often."""
-    env = {"CGO_ENABLED": "0", "GOGC": "400", "GOMEMLIMIT": "2GiB"}
+    # Kubernetes imports the new JSON library, whereas etcd's releases use the old one.
+    experiment = "jsonv2" if module == MODULE else "nojsonv2"
+    env = {"CGO_ENABLED": "0", "GOGC": "400", "GOMEMLIMIT": "2GiB", "GOEXPERIMENT": experiment}
     return subprocess.check_output(["go", *arguments], cwd=module, env=os.environ | env, text=True).strip()
 
 
