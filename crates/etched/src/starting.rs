@@ -193,9 +193,11 @@ impl Fields {
     }
 }
 
-/// Returns a token for the log. Only the default is no secret.
+/// Returns a token for the log. The default and an empty token are not secret.
 fn token<'v>(values: &'v Values, name: &str) -> &'v str {
-    if values.changed().any(|(flag, _)| flag.name == name) { HIDDEN } else { values.text(name) }
+    let text = values.text(name);
+    let is_secret = !text.is_empty() && values.changed().any(|(flag, _)| flag.name == name);
+    if is_secret { HIDDEN } else { text }
 }
 
 fn texts(urls: &[Url]) -> Vec<&str> {
