@@ -141,7 +141,9 @@ func isAcceptedForServer(etcd, etched lineOutcome) bool {
 	// The help of etcd 3.7 still lists flags of v2 discovery that it has removed. etched accepts old flags.
 	return strings.HasPrefix(etcd.output, "flag provided but not defined: -discovery") ||
 		// etcd parses some tiny or negative values, but then hangs or crashes.
-		etched.effect != "" && unusableValue.MatchString(etcd.output)
+		etched.effect != "" && unusableValue.MatchString(etcd.output) ||
+		// No line has a TLS listener, so etcd ignores these flags. See "Ignored security settings" in docs/OPERATIONS.md.
+		etcd.effect != "" && etched.code == 1 && strings.Contains(etched.output, "client-cert-auth has no effect without a TLS listener")
 }
 
 // isAcceptedForProxy recognises the differences in docs/PROXIES.md: a small receive limit, and an empty listen address.
