@@ -248,6 +248,59 @@ func TestBackupFindsAnOutdatedVolumeOfARestoredCluster(t *testing.T) {
 	b.refuses(t, lostData, "status")
 }
 
+func TestBackupFindsAVolumeFromBeforeARestoredClustersFirstBase(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	b, first := inFolder(t), sourceOf(t, harness.Etched)
+	putNumbered(first, "old", 3)
+	b.visit(t, first)
+	source := b.timelines(t)[0].Timeline
+	data, outdated := filepath.Join(t.TempDir(), "data"), filepath.Join(t.TempDir(), "data")
+	b.must(t, "restore", append([]string{"--data-dir", data}, singleMember...)...)
+	require.NoError(t, exec.Command("cp", "-a", data, outdated).Run())
+	restored := caseOn(t, harness.Start(t, harness.Etched, "--data-dir", data))
+	putNumbered(restored, "lost", 3)
+	b.visit(t, restored)
+
+	// A second restore of the same data has the same ID and term, but a higher bump.
+	later := b.copied(t)
+	later.visit(t, later.restored(t, "--timeline", source))
+	later.must(t, "status")
+	afterAnotherRestore := b.copied(t)
+	afterAnotherRestore.visit(t, afterAnotherRestore.restored(t))
+	afterAnotherRestore.must(t, "status")
+
+	overtaken := b.copied(t)
+	returned := caseOn(t, harness.Start(t, harness.Etched, "--data-dir", outdated))
+	for _, b := range []backups{b, afterAnotherRestore} {
+		b.visit(t, returned)
+		b.refuses(t, lostData, "status")
+	}
+	putNumbered(returned, "new", 10)
+	overtaken.visit(t, returned)
+	overtaken.refuses(t, lostData, "status")
+}
+
+func TestBackupReportsNoLossAfterEtcdutlRestoresALaterSnapshotOfARestoredCluster(t *testing.T) {
+	onEach(t, func(t *testing.T, src *Case) {
+		b := inFolder(t)
+		for round := range 2 {
+			b.visit(t, src)
+			putNumbered(src, fmt.Sprint("kept", round), 20)
+			snapshot, data := filepath.Join(t.TempDir(), "snapshot.db"), filepath.Join(t.TempDir(), "data")
+			harness.RunTool(t, "etcdctl", "snapshot", "save", snapshot, "--endpoints", src.Server.URL())
+			putNumbered(src, "discarded", 3)
+			b.visit(t, src)
+			harness.RunTool(t, "etcdutl", append([]string{"snapshot", "restore", snapshot, "--data-dir", data}, singleMember...)...)
+			src.Server.Kill()
+			src = caseOn(t, harness.Start(t, src.Server.Kind, "--data-dir", data))
+		}
+		b.visit(t, src)
+		require.Len(t, b.timelines(t), 3)
+		b.must(t, "status")
+	})
+}
+
 func TestBackupReportsNoLossIfTheClusterHadNoKeys(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)

@@ -92,6 +92,10 @@ impl Note {
         if let Self::Base(base) = self { Some(base) } else { None }
     }
 
+    pub(crate) fn restored_term(self) -> Option<u64> {
+        if let Self::Restored { term } = self { Some(term) } else { None }
+    }
+
     pub(crate) fn is_stored(self) -> bool {
         matches!(self, Self::Stored { .. })
     }

@@ -13,7 +13,7 @@ use crate::backup::Backup;
 use crate::error::Error;
 use crate::follow::{ClusterError, Observation, Session};
 use crate::format::{BaseContent, Fingerprint};
-use crate::names::{Base, TimelineName};
+use crate::names::TimelineName;
 use crate::notes::Note;
 use crate::repository::Repository;
 use crate::snapshot::base_name;
@@ -38,10 +38,10 @@ pub(super) async fn judge_earlier(
         candidates.push(last);
     }
     let log_start = log_start(session, now).await?;
-    let is_outdated = candidates.last().is_some_and(|last| is_outdated_copy(last, now, log_start));
     let mut lost = Vec::new();
     // A restore deliberately discards what came after its source. Whatever the source had lost is still lost.
-    let mut is_discarded = is_restored(now, log_start) && !is_outdated;
+    let mut is_discarded =
+        is_restored(now, log_start) && !may_be_old_volume(backup, now, log_start).await?;
     for timeline in candidates.iter().rev() {
         let fingerprint = last_fingerprint(backup, timeline).await?;
         let is_held = holds(session, now, fingerprint.as_ref()).await?;
@@ -116,14 +116,27 @@ const fn is_restored(now: &Observation, log_start: i64) -> bool {
     now.raft_term > RESTORED_TERM_MIN || log_start > 1
 }
 
-/// Whether the cluster went back to an earlier state of `last`, with the raft log of the restore that began `last`.
-fn is_outdated_copy(last: &Timeline, now: &Observation, log_start: i64) -> bool {
-    let has_same_restore = |note: &Note| matches!(note, Note::Restored { term } if term.abs_diff(now.raft_term) < RESTORED_TERM_MIN / 2);
-    let spans_first_base = |base: &Base| (log_start..now.revision).contains(&base.revision);
-    last.name.cluster == now.cluster_id
-        && last.notes.iter().any(has_same_restore)
-        && last.bases.first().is_some_and(spans_first_base)
-        && now.revision < last.highest_revision()
+/// Whether the cluster may have the raft log of a restore that the backup has seen before, rather than that of a new
+/// one. A repeated restore of the same data cannot be told from a volume that was copied just after the first.
+async fn may_be_old_volume(
+    backup: &Backup,
+    now: &Observation,
+    log_start: i64,
+) -> Result<bool, Error> {
+    for timeline in backup.timelines.iter().filter(|old| old.name.cluster == now.cluster_id) {
+        if timeline.bases.first().is_none_or(|base| base.revision < log_start) {
+            continue;
+        }
+        let last_term = last_fingerprint(backup, timeline).await?.map_or(0, |last| last.raft_term);
+        // Many elections also give a cluster the term of a restore.
+        let first_term = timeline.notes.iter().find_map(|note| note.restored_term());
+        let first_term = first_term.or((last_term > RESTORED_TERM_MIN).then_some(last_term));
+        let nearest = first_term.map(|first| now.raft_term.clamp(first, last_term.max(first)));
+        if nearest.is_some_and(|term| term.abs_diff(now.raft_term) < RESTORED_TERM_MIN / 2) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Whether the restored data may come from `timeline`. A restored key that is newer than its end proves the opposite.
