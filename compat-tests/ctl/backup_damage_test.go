@@ -3,12 +3,10 @@ package ctl
 import (
 	"os"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"testing"
 
 	"github.com/stretchr/testify/require"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"etched.local/compat-tests/support/harness"
 )
@@ -68,40 +66,4 @@ func TestABackupReportsADamagedObjectAndContinues(t *testing.T) {
 			require.Contains(t, b.must(t, "verify", "--endpoints", from.Server.URL()), "the cluster has the same hash")
 		})
 	}
-}
-
-func TestARestoreKeepsAuthenticationThatItsBaseLacks(t *testing.T) {
-	t.Parallel()
-	harness.NeedsEtched(t)
-	server, b := harness.Start(t, harness.Etched, "--bcrypt-cost=4"), inFolder(t)
-	etcdctl := func(s *harness.Server, args ...string) string {
-		return harness.RunTool(t, "etcdctl", append(args, "--endpoints", s.URL())...)
-	}
-	bases := func() []string {
-		found, err := filepath.Glob(filepath.Join(b.place, "*", "bases", "*"))
-		require.NoError(t, err)
-		return found
-	}
-	etcdctl(server, "put", "secret", "value")
-	etcdctl(server, "user", "add", "root:root")
-	etcdctl(server, "user", "grant-role", "root", "root")
-	running := b.run(t, server.URL(), "--user=root:root")
-	running.says("stored a base", 1)
-	open := bases()
-	etcdctl(server, "auth", "enable")
-	running.says("stored a base", 2)
-	stop(t, running)
-	for _, base := range bases() {
-		if !slices.Contains(open, base) {
-			b.flipABit(t, filepath.Join("bases", filepath.Base(base)))
-		}
-	}
-
-	data := filepath.Join(t.TempDir(), "data")
-	b.must(t, "restore", "--data-dir", data,
-		"--initial-cluster", "default="+harness.AdvertisedPeer, "--initial-advertise-peer-urls", harness.AdvertisedPeer)
-	restored := harness.Start(t, harness.Etched, "--data-dir", data)
-	_, err := harness.ClientOf(t, restored).Get(t.Context(), "secret")
-	require.ErrorIs(t, err, rpctypes.ErrUserEmpty)
-	require.Contains(t, etcdctl(restored, "get", "secret", "--user=root:root"), "value")
 }

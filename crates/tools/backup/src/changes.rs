@@ -9,7 +9,7 @@ use etched_proto::mvccpb::event::EventType;
 use etched_proto::mvccpb::{Event, KeyValue};
 
 use crate::error::Error;
-use crate::format::{Batch, PieceContent};
+use crate::format::{Batch, PieceContent, Revisions};
 use crate::names::{Millis, Piece, TimelineName};
 use crate::repository::Repository;
 use crate::timeline::Timeline;
@@ -39,6 +39,8 @@ pub struct PieceChanges {
     pub leases: Vec<Lease>,
     /// Revisions at which the cluster was compacted.
     pub floors: Vec<i64>,
+    /// Revisions that may have been written while authentication was enabled.
+    pub(crate) protected: Vec<Revisions>,
 }
 
 impl PieceChanges {
@@ -116,10 +118,10 @@ pub(crate) async fn read(
     piece: Piece,
 ) -> Result<PieceChanges, Error> {
     let name = format!("{timeline}/changes/{piece}");
-    let PieceContent { batches, leases, floors, .. } = repository.read(&name).await?;
+    let PieceContent { batches, leases, floors, protected, .. } = repository.read(&name).await?;
     let changes =
         assign_revisions(piece, batches).map_err(|reason| Error::damaged(&name, reason))?;
-    Ok(PieceChanges { changes, leases, floors })
+    Ok(PieceChanges { changes, leases, floors, protected })
 }
 
 /// Assigns each event of a piece its main and sub revision.

@@ -62,6 +62,10 @@ pub enum Error {
     TwoTimelines(TimelineName, TimelineName),
     #[error("the backup has no timeline {0:?}")]
     NoTimeline(String),
+    #[error(
+        "revision {0} may have keys that authentication protected, but no usable base has its user root; to let every client read and write the restored keys, run \"backup restore\" with --allow-no-auth"
+    )]
+    NoRoot(i64),
     #[error("the backup has no base yet")]
     NoBase,
     #[error("the requested time is before the start of the backup")]

@@ -43,6 +43,9 @@ pub(crate) struct PieceContent {
     /// piece.
     #[prost(int64, repeated, tag = "5")]
     pub(crate) floors: Vec<i64>,
+    /// The revisions that may have been written while authentication was enabled.
+    #[prost(message, repeated, tag = "6")]
+    pub(crate) protected: Vec<Revisions>,
 }
 
 /// A [`PieceContent`] whose batches stay encoded. A running backup needs much less memory this way.
@@ -60,6 +63,9 @@ pub(crate) struct EncodedPiece {
     /// piece.
     #[prost(int64, repeated, tag = "5")]
     pub(crate) floors: Vec<i64>,
+    /// The revisions that may have been written while authentication was enabled.
+    #[prost(message, repeated, tag = "6")]
+    pub(crate) protected: Vec<Revisions>,
 }
 
 impl EncodedPiece {
@@ -87,6 +93,15 @@ impl EncodedPiece {
         };
         self.batches.iter().map(memory).sum()
     }
+}
+
+/// A range of revisions, including both ends.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(crate) struct Revisions {
+    #[prost(int64, tag = "1")]
+    pub(crate) first: i64,
+    #[prost(int64, tag = "2")]
+    pub(crate) last: i64,
 }
 
 /// The last change of the last complete revision. A cluster that lacks this change has a different history, even if its

@@ -53,6 +53,7 @@ mod merge;
 mod names;
 mod notes;
 mod prune;
+mod recorded_auth;
 mod repository;
 mod restore;
 mod run;
@@ -81,7 +82,8 @@ pub use names::{Base, Millis, Piece, StateName, TimelineName};
 pub use prune::{Pruned, Retention, prune};
 pub use repository::Repository;
 pub use restore::{
-    HistoryRetention, RestoreError, Restored, UNKNOWN_TTL, restore, restore_snapshot,
+    HistoryRetention, RestoreError, RestoreOptions, Restored, UNKNOWN_TTL, restore,
+    restore_snapshot,
 };
 pub use run::{RunError, Settings, block_on, run};
 pub use snapshot::BaseWriter;

@@ -76,6 +76,7 @@ impl Group {
         self.content.fingerprint = content.fingerprint;
         self.content.floors.extend(content.floors);
         self.content.floors.dedup();
+        self.content.protected.extend(content.protected);
         self.bytes += bytes;
     }
 

@@ -25,7 +25,6 @@ use etched_datadir::progress::Progress;
 use etched_datadir::restore::{Restore, io};
 use etched_keys::KeyRange;
 use etched_mvcc::Revision;
-use etched_proto::authpb::User;
 use etched_proto::leasepb::Lease;
 use prost::Message as _;
 
@@ -33,9 +32,9 @@ use crate::backup::Backup;
 use crate::changes;
 use crate::directory::{SnapshotFile, TargetServer, make_directory};
 use crate::error::Error;
-use crate::format::{Auth, BaseContent};
-use crate::names::{Base, Millis};
-use crate::snapshot::base_name;
+use crate::format::Auth;
+use crate::names::Millis;
+use crate::recorded_auth::{RecordedAuth, has_root};
 use crate::timeline::Timeline;
 use crate::view::{View, decode_key};
 
@@ -68,10 +67,19 @@ pub struct Restored {
     pub floor: i64,
 }
 
+/// What the result of a restore may lack.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct RestoreOptions {
+    pub history: HistoryRetention,
+    /// Restore without authentication, instead of failing with [`Error::NoRoot`].
+    pub allows_no_auth: bool,
+}
+
 /// How much key history a restore keeps.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub enum HistoryRetention {
     /// Keep the history that the cluster had not compacted, so the result is about as large as the cluster was.
+    #[default]
     Uncompacted,
     /// Keep the history from this revision on. This revision must not be later than the restored revision.
     From(i64),
@@ -86,7 +94,7 @@ pub async fn restore(
     backup: &Backup,
     timeline: &Timeline,
     revision: i64,
-    history: HistoryRetention,
+    mut options: RestoreOptions,
     plan: &Restore,
     server: TargetServer,
     progress: &Arc<Progress>,
@@ -97,11 +105,13 @@ pub async fn restore(
     let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
     created.map_err(io("mkdir", &dir))?;
     // Bumping the revision marks all history as compacted.
-    let history = plan.bump_revision.map_or(history, |_| HistoryRetention::From(revision));
+    if plan.bump_revision.is_some() {
+        options.history = HistoryRetention::From(revision);
+    }
     let progress = Arc::clone(progress);
     let restored = async {
         let (contents, restored) =
-            Contents::fetch(backup, timeline, revision, history, &dir).await?;
+            Contents::fetch(backup, timeline, revision, options, &dir).await?;
         let restore_task = tokio::task::spawn_blocking(move || {
             make_directory(&plan, &contents, server, &mut |done, total| progress.set(done, total))?;
             Ok(Restored { unknown_leases: contents.unknown_leases.get(), ..restored })
@@ -124,14 +134,14 @@ pub async fn restore_snapshot(
     backup: &Backup,
     timeline: &Timeline,
     revision: i64,
-    history: HistoryRetention,
+    options: RestoreOptions,
     file: &Path,
     progress: &Arc<Progress>,
 ) -> Result<Restored, RestoreError> {
     let file = SnapshotFile::prepare(file)?;
     let server = TargetServer::Etched;
     let restored =
-        restore(backup, timeline, revision, history, &file.plan, server, progress).await?;
+        restore(backup, timeline, revision, options, &file.plan, server, progress).await?;
     file.write()?;
     Ok(restored)
 }
@@ -151,38 +161,44 @@ impl Contents {
         backup: &Backup,
         timeline: &Timeline,
         revision: i64,
-        history: HistoryRetention,
+        RestoreOptions { history, allows_no_auth }: RestoreOptions,
         scratch: &Path,
     ) -> Result<(Self, Restored), Error> {
-        let (auth, is_known) = match auth_at(backup, timeline, revision).await {
-            Err(error) if error.is_damage() => (None, false),
-            auth => (auth?, true),
-        };
-        let mut bases: Vec<Base> = timeline.bases_for(revision).collect();
-        if let Some(at) = find_base_with_auth(backup, timeline, &bases, auth).await? {
-            bases[..=at].rotate_right(1);
-        }
+        let recorded = RecordedAuth::read(backup, timeline, revision).await?;
+        let mut bases = recorded.bases(backup, timeline).await?;
         if let HistoryRetention::From(floor) = history {
             bases.sort_by_key(|base| base.floor > floor);
         }
-        let view = View::from_first_intact_base(
-            backup,
-            timeline,
-            bases,
-            revision,
-            KeyRange::all(),
-            scratch,
-        )
-        .await?;
+        let open = |bases| {
+            View::from_first_intact_base(
+                backup,
+                timeline,
+                bases,
+                revision,
+                KeyRange::all(),
+                scratch,
+            )
+        };
+        let mut view = open(bases.clone()).await?;
+        if recorded.is_enabled_after(&view) && !has_root(&view)? {
+            bases.retain(|base| base.time > view.base().time);
+            match open(bases).await {
+                Err(error) if error.is_damage() || matches!(error, Error::NoRevision(_)) => {}
+                later => view = later?,
+            }
+        }
         let floor = match history {
             HistoryRetention::Uncompacted => {
                 view.floor.max(last_floor(backup, timeline, revision).await?)
             }
             HistoryRetention::From(floor) => floor.max(view.base().floor),
         };
-        let has_users = is_known && auth.is_none_or(|auth| auth == view.auth);
-        let enables_auth =
-            auth.is_some_and(|auth| auth.enabled) && !view.auth.enabled && has_root(&view)?;
+        let lacks_auth = recorded.is_enabled_after(&view);
+        let enables_auth = lacks_auth && has_root(&view)?;
+        if lacks_auth && !enables_auth && !allows_no_auth {
+            return Err(Error::NoRoot(revision));
+        }
+        let has_users = recorded.matches(&view) && !lacks_auth;
         let restored = Restored {
             damaged_bases: view.damages().to_vec(),
             stale_auth_time: (!has_users).then_some(view.base().time),
@@ -283,57 +299,6 @@ impl RestoreSource for Contents {
             error => etched_bolt::Error::Io(std::io::Error::other(error)).into(),
         })
     }
-}
-
-/// Returns the auth state at a revision. It comes from a base if the base is newer than the last state object, which
-/// can happen because state objects can be delayed or lost.
-async fn auth_at(
-    backup: &Backup,
-    timeline: &Timeline,
-    revision: i64,
-) -> Result<Option<Auth>, Error> {
-    let Some(state) = backup.state(timeline, revision).await? else { return Ok(None) };
-    let is_newer = |base: &&Base| {
-        (state.revision..=revision).contains(&base.revision)
-            && base.time > state.time
-            && timeline.auth_time.is_none_or(|time| base.time <= time)
-    };
-    let Some(base) = timeline.bases.iter().rfind(is_newer) else { return Ok(state.auth) };
-    let base_auth =
-        match backup.repository().read::<BaseContent>(&base_name(timeline.name, *base)).await {
-            // The restore reports this corruption when it skips the base.
-            Err(error) if error.is_damage() => None,
-            content => content?.auth,
-        };
-    // Compare the auth revisions too, because an old base looks new if the clock was ahead when it was written.
-    let is_later = |auth: &Auth| state.auth.is_none_or(|current| auth.revision >= current.revision);
-    Ok(base_auth.filter(is_later).or(state.auth))
-}
-
-/// Whether the snapshot has the administrator that authentication requires.
-fn has_root(view: &View) -> Result<bool, Error> {
-    let users = view.database.root().bucket(etcd::AUTH_USERS.as_bytes())?;
-    let root = users.map(|users| users.get(b"root")).transpose()?.flatten();
-    let root = root.and_then(|root| User::decode(&*root).ok());
-    Ok(root.is_some_and(|root| root.roles.iter().any(|role| role == "root")))
-}
-
-/// Returns the index of the first base whose auth state is `auth`. Only snapshots contain passwords, so the best match
-/// may be an older base, or a base taken after the restored revision, rather than the newest base.
-async fn find_base_with_auth(
-    backup: &Backup,
-    timeline: &Timeline,
-    bases: &[Base],
-    auth: Option<Auth>,
-) -> Result<Option<usize>, Error> {
-    for (at, base) in bases.iter().enumerate().filter(|_| auth.is_some()) {
-        match backup.repository().read::<BaseContent>(&base_name(timeline.name, *base)).await {
-            Ok(content) if content.auth == auth => return Ok(Some(at)),
-            Err(error) if !error.is_damage() => return Err(error),
-            _ => {}
-        }
-    }
-    Ok(None)
 }
 
 /// Returns the last compact revision that was set while `revision` was the current revision. Such a compaction may be

@@ -20,7 +20,7 @@ use crate::follow::{Cluster, ClusterError};
 use crate::gaps::{Gap, gaps};
 use crate::names::{Base, Millis, TimelineName};
 use crate::notes::Note;
-use crate::restore::{HistoryRetention, RestoreError, Restored, restore};
+use crate::restore::{HistoryRetention, RestoreError, RestoreOptions, Restored, restore};
 use crate::snapshot::base_name;
 use crate::timeline::Timeline;
 
@@ -150,8 +150,10 @@ async fn verify_listed(
     if let Some(cluster) = &cluster {
         theirs = Some(cluster.hash(revision).await?.ok_or(VerifyError::Compacted(revision))?);
     }
-    let (ours, restored) =
-        restored_hash(backup, timeline, revision, theirs.map(|hash| hash.compact_revision)).await?;
+    let floor = theirs.map(|hash| hash.compact_revision.max(1));
+    let history = floor.map_or(HistoryRetention::Uncompacted, HistoryRetention::From);
+    let options = RestoreOptions { history, ..RestoreOptions::default() };
+    let (ours, restored) = restored_hash(backup, timeline, revision, options).await?;
     match theirs {
         Some(theirs) if theirs.hash != ours.hash => {
             Err(VerifyError::Differs { revision, ours: ours.hash, theirs: theirs.hash })
@@ -234,29 +236,29 @@ async fn restore_base(
     {
         backup.repository().get(&format!("{}/states/{state}", timeline.name)).await?;
     }
-    Ok(restored_hash(backup, &single_base, revision, None).await?.0.revision)
+    // The users of that revision may be only in the next base.
+    let options = RestoreOptions { allows_no_auth: true, ..RestoreOptions::default() };
+    Ok(restored_hash(backup, &single_base, revision, options).await?.0.revision)
 }
 
-/// Returns the hash at a revision after compacting at `floor`. `None` uses the compact revision recorded in the backup.
+/// Restores a revision into a temporary directory, and returns its hash.
 async fn restored_hash(
     backup: &Backup,
     timeline: &Timeline,
     revision: i64,
-    floor: Option<i64>,
+    options: RestoreOptions,
 ) -> Result<(KvHash, Restored), VerifyError> {
     let directory = ScratchDir::new_in(&std::env::temp_dir()).map_err(Error::from)?;
     let plan = scratch_plan(directory.path());
     let progress = Arc::default();
-    let floor = floor.map(|floor| floor.max(1));
-    let history = floor.map_or(HistoryRetention::Uncompacted, HistoryRetention::From);
     let restored =
-        restore(backup, timeline, revision, history, &plan, TargetServer::Etched, &progress).await;
+        restore(backup, timeline, revision, options, &plan, TargetServer::Etched, &progress).await;
     let restored = restored.map_err(|error| match error {
         RestoreError::Backup(error) => VerifyError::Backup(error),
         RestoreError::Directory(error) => VerifyError::Restore(error),
     })?;
     // The cluster's hash covers history that no base contains.
-    if floor.is_some_and(|floor| restored.floor > floor) {
+    if matches!(options.history, HistoryRetention::From(floor) if restored.floor > floor) {
         return Err(VerifyError::NotComparable(revision));
     }
     let hash = Offline::default().hash_kv(&store_file(&plan.data_dir), revision, &progress);

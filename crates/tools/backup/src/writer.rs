@@ -16,7 +16,7 @@ use prost::Message as _;
 
 use crate::changes::next_position;
 use crate::error::Error;
-use crate::format::{EncodedPiece, Fingerprint, LastChange, State, memory};
+use crate::format::{EncodedPiece, Fingerprint, LastChange, Revisions, State, memory};
 use crate::names::{Millis, Piece, StateName, TimelineName};
 use crate::notes::Note;
 use crate::repository::Repository;
@@ -52,6 +52,10 @@ pub struct Writer {
     pub(crate) fingerprint: Option<Fingerprint>,
     /// The revision of the cluster's last compaction, as far as it is known.
     floor: i64,
+    /// Whether the cluster has authentication enabled, as far as it is known.
+    has_auth: bool,
+    /// The last revision at which the cluster was known to have no authentication.
+    open_until: i64,
     content: EncodedPiece,
     /// The time of the last buffered change, or `None` if all changes are stored.
     collected_time: Option<Millis>,
@@ -86,6 +90,8 @@ impl Writer {
             last_change: None,
             fingerprint: None,
             floor: 1,
+            has_auth: false,
+            open_until: 0,
             content: EncodedPiece::default(),
             collected_time: None,
             leases: BTreeSet::new(),
@@ -194,6 +200,25 @@ impl Writer {
         }
     }
 
+    pub(crate) fn has_auth(&self) -> bool {
+        self.has_auth
+    }
+
+    /// Records whether authentication was enabled when the cluster was at `revision`.
+    pub(crate) fn record_auth(&mut self, is_enabled: bool, revision: i64) {
+        self.has_auth = is_enabled;
+        if !is_enabled {
+            self.open_until = self.open_until.max(revision);
+        }
+    }
+
+    /// Returns the revisions of the buffered changes that may have followed `auth enable`.
+    pub(crate) fn maybe_protected(&self) -> Option<Revisions> {
+        let first = self.start.main.max(self.open_until + 1);
+        let last = self.end.main - i64::from(self.end.sub == 0);
+        (self.has_changes() && first <= last).then_some(Revisions { first, last })
+    }
+
     /// The position of the first change that is not stored.
     pub(crate) fn start(&self) -> Revision {
         self.start
@@ -259,6 +284,7 @@ impl Writer {
         self.content.fingerprint = self.fingerprint.clone();
         self.content.floors.push(self.floor);
         self.content.floors.dedup();
+        self.content.protected = Vec::from_iter(self.maybe_protected().filter(|_| self.has_auth));
         let content = self.content.encode_to_vec();
         let stored = self.repository.put(&name, &content, self.fingerprint.as_ref()).await?;
         self.stored += stored.bytes;

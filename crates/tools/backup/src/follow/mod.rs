@@ -34,6 +34,8 @@ pub(crate) use watch::{Watch, WatchBatch};
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 /// etcd's error message for a read at a future revision.
 const FUTURE_REVISION: &str = "etcdserver: mvcc: required revision is a future revision";
+/// etcd's error message for a client certificate whose name is not a user.
+const UNKNOWN_USER: &str = "etcdserver: user name not found";
 /// A placeholder key for requests that only test whether a revision is readable.
 const ANY_KEY: Bytes = Bytes::from_static(&[0]);
 /// Maximum number of lease requests in flight.
@@ -64,6 +66,19 @@ pub enum ClusterError {
     NotRoot(String),
     #[error("the cluster has compacted everything before revision {0}")]
     Compacted(i64),
+}
+
+impl ClusterError {
+    /// Whether the error proves that authentication is enabled. A proxy can use the same codes, but not etcd's texts.
+    pub(crate) fn shows_auth(&self) -> bool {
+        match self {
+            Self::Unauthenticated(reason) | Self::NotRoot(reason) => {
+                reason.starts_with("etcdserver: ") || reason.starts_with("auth: ")
+            }
+            Self::Refused(reason) => reason == UNKNOWN_USER,
+            _ => false,
+        }
+    }
 }
 
 impl From<etched_client::Error> for ClusterError {
@@ -345,5 +360,24 @@ impl Session {
             roles.push(Role { name: role.into(), key_permission });
         }
         Ok(roles)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_refusals_by_etcd_show_that_authentication_is_enabled() {
+        for (status, expected) in [
+            (Status::invalid_argument("etcdserver: user name is empty"), true),
+            (Status::permission_denied("etcdserver: permission denied"), true),
+            (Status::failed_precondition(UNKNOWN_USER), true),
+            (Status::permission_denied("RBAC: access denied"), false),
+            (Status::unauthenticated("Jwt is missing"), false),
+            (Status::unavailable("etcdserver: no leader"), false),
+        ] {
+            assert_eq!(ClusterError::from(status.clone()).shows_auth(), expected, "{status}");
+        }
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use etched_mvcc::Revision;
 use futures_util::StreamExt as _;
+use futures_util::future::OptionFuture;
 use tokio::time::{Instant, timeout};
 
 use super::bases::BaseScheduler;
@@ -27,6 +28,8 @@ const LAGGING_MAX: u32 = 5;
 /// If compactions interrupt the reading of the key hashes this many times in a row, the next watch starts without the
 /// hashes. Otherwise a cluster that is compacted faster than it can be read would have no backup.
 const OVERTAKEN_MAX: u32 = 2;
+/// Maximum time by which requests for TTLs and for the auth status may delay the storing of changes.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timeline that is being written.
 pub(super) struct ActiveTimeline {
@@ -158,6 +161,7 @@ impl ActiveTimeline {
         session: &Session,
         at: &Observation,
     ) -> Result<i64, Error> {
+        self.writer.record_auth(at.auth.enabled, at.revision);
         self.save_now(session).await?;
         // Whether to record a pause is decided once the watch reaches the cluster's current revision.
         let first = self.writer.begin_watch(self.writer.until()).await?;
@@ -223,7 +227,7 @@ impl ActiveTimeline {
         let is_idle = !self.writer.has_changes() && self.leases.pending.is_empty();
         let interval = if is_idle { interval.max(IDLE_INTERVAL) } else { interval };
         // Look up TTLs now, because a short lease may expire before the next piece is due.
-        self.leases.add(&mut self.writer, session).await;
+        self.look_up(session).await;
         let is_due =
             self.writer.is_full() || self.saved_at.is_none_or(|saved| saved.elapsed() >= interval);
         if is_due {
@@ -234,8 +238,34 @@ impl ActiveTimeline {
 
     /// Stores the collected changes with the TTLs of their leases, regardless of the interval.
     pub(super) async fn save_now(&mut self, session: &Session) -> Result<(), Error> {
-        self.leases.add(&mut self.writer, session).await;
+        self.look_up(session).await;
         self.store().await
+    }
+
+    /// Asks for what the buffered changes lack: the TTLs of their leases, and whether authentication was enabled before
+    /// them. A watch continues across `auth enable` without reporting it.
+    async fn look_up(&mut self, session: &Session) {
+        let is_unchecked = !self.writer.has_auth() && self.writer.maybe_protected().is_some();
+        let check =
+            OptionFuture::from(is_unchecked.then(|| timeout(LOOKUP_TIMEOUT, session.observe())));
+        match tokio::join!(check, self.leases.add(&mut self.writer, session)).0 {
+            Some(Ok(Ok(now))) => self.writer.record_auth(now.auth.enabled, now.revision),
+            Some(Ok(Err(error))) => self.record_error(&error),
+            // Store the changes anyway. If the cluster is lost, this is their only copy.
+            _ => {}
+        }
+    }
+
+    /// Records that authentication is enabled, if the error shows that.
+    pub(super) fn record_error(&mut self, error: &ClusterError) {
+        if error.shows_auth() {
+            self.writer.record_auth(true, self.writer.end().main);
+        }
+    }
+
+    /// Whether authentication was enabled after the last stored state.
+    pub(super) fn has_new_auth(&self) -> bool {
+        self.writer.has_auth() && self.state.auth.is_some_and(|auth| !auth.enabled)
     }
 
     /// Stores the collected changes. Lease TTLs that are still unknown are written to later pieces.
@@ -258,6 +288,7 @@ impl ActiveTimeline {
     pub(super) async fn add_state(&mut self, state: State) -> Result<(), Error> {
         self.raft_term = self.raft_term.max(state.raft_term);
         self.bases.auth = state.auth;
+        self.writer.record_auth(state.auth.is_some_and(|auth| auth.enabled), state.revision);
         let State { revision, time, .. } = self.state;
         if (State { revision, time, ..state.clone() }) != self.state {
             self.writer.save_state(&state).await?;
@@ -267,8 +298,6 @@ impl ActiveTimeline {
     }
 }
 
-/// Maximum time by which TTL lookups may delay the storing of changes.
-const TTL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long TTLs are cached. They must expire, because a client may revoke a lease and grant another with the same ID.
 const CACHE_TTL: Duration = Duration::from_secs(30);
 
@@ -298,7 +327,7 @@ impl LeaseTtlCache {
                 self.ttls.extend(ttl.ok().map(|ttl| (id, ttl)));
             }
         };
-        let _ = timeout(TTL_LOOKUP_TIMEOUT, collect_ttls).await;
+        let _ = timeout(LOOKUP_TIMEOUT, collect_ttls).await;
         for id in requested {
             match self.ttls.get(&id) {
                 Some(&ttl) => writer.add_lease(id, ttl),

@@ -219,6 +219,9 @@ impl<'t> BackupRunner<'t> {
             self.was_logged_out =
                 matches!(result, Err(RunError::Cluster(ClusterError::Unauthenticated(_))));
             let Err(error) = result else { continue };
+            if let (RunError::Cluster(error), Some(active)) = (&error, &mut self.active) {
+                active.record_error(error);
+            }
             match error {
                 RunError::Cluster(error) => match self.cluster.map_auth_error(error) {
                     ClusterError::Tls(reason) if self.active.is_none() => {
@@ -585,11 +588,8 @@ impl WatchSession {
                 Ok(position)
             });
         }
-        if self.states.is_empty()
-            && self
-                .state_requested_at
-                .is_none_or(|requested_at| requested_at.elapsed() >= STATE_INTERVAL)
-        {
+        let is_due = self.state_requested_at.is_none_or(|time| time.elapsed() >= STATE_INTERVAL);
+        if self.states.is_empty() && (is_due || active.has_new_auth()) {
             self.state_requested_at = Some(Instant::now());
             let session = self.session.clone();
             let last = active.state.clone();

@@ -1,6 +1,7 @@
 //! Tests that back up a small cluster into real directories.
 
 mod abandoned;
+mod auth;
 mod cluster;
 mod encryption;
 mod fault;

@@ -17,7 +17,7 @@ use super::cluster::Cluster;
 use super::{NAME, directory, objects, open, run, time, write_base, write_changes};
 use crate::prune::prune_at;
 use crate::restore::UNKNOWN_TTL;
-use crate::{Error, HistoryRetention, RestoreError, Retention, TargetServer, Writer, restore};
+use crate::{Error, RestoreError, RestoreOptions, Retention, TargetServer, Writer, restore};
 
 fn plan(directory: &Path) -> Restore {
     let name = "default".to_owned();
@@ -78,7 +78,7 @@ fn restored_data_dir_has_keys_at_revision_and_only_attached_leases() {
                 &backup,
                 &timeline,
                 revision,
-                HistoryRetention::Uncompacted,
+                RestoreOptions::default(),
                 &plan,
                 TargetServer::Etcd(Release::OWN),
                 &progress,
@@ -116,7 +116,7 @@ fn corrupt_change_file_aborts_restore_and_leaves_no_data_dir() {
                 &backup,
                 &timeline,
                 80,
-                HistoryRetention::Uncompacted,
+                RestoreOptions::default(),
                 &plan,
                 server,
                 &Arc::default(),
@@ -149,7 +149,7 @@ fn restore_falls_back_to_older_base_and_reports_corruption() {
                 &backup,
                 &timeline,
                 80,
-                HistoryRetention::Uncompacted,
+                RestoreOptions::default(),
                 &plan(out),
                 TargetServer::Etcd(Release::OWN),
                 &Arc::default(),

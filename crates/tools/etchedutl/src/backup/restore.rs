@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use etched_backup::{
-    Error, HistoryRetention, RestoreError, Restored, TargetServer, UNKNOWN_TTL, restore,
-    restore_snapshot,
+    Error, HistoryRetention, RestoreError, RestoreOptions, Restored, TargetServer, UNKNOWN_TTL,
+    restore, restore_snapshot,
 };
 use etched_command_line::cobra::{Flag, FlagSpec, ParsedArguments};
 use etched_command_line::flags;
@@ -37,6 +37,8 @@ flags! {
         "Write a new snapshot file in the format of \"etcdctl snapshot save\", instead of a data directory";
     COMPACT = "compact", bool, "",
         "Omit all history. By default, the restore keeps the revisions that the cluster had not compacted";
+    ALLOW_NO_AUTH = "allow-no-auth", bool, "",
+        "Restore without authentication if the cluster had it, but the backup lacks the user root. Every client can then read and write all keys";
 }
 
 flags! {
@@ -44,7 +46,7 @@ flags! {
         "Server that will use the data directory: etched, etcd, or a version from etcd-3.4 to etcd-3.7";
 }
 
-pub(super) const FLAGS: [FlagSpec; 38] =
+pub(super) const FLAGS: [FlagSpec; 39] =
     concat_flags(&[&SELECTION_FLAGS, &DIRECTORY_FLAGS, &CLUSTER_FLAGS]);
 
 /// Flags that apply only to a restore into a directory.
@@ -94,12 +96,13 @@ pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
     }
 }
 
-fn history(args: &ParsedArguments, resolved: &ResolvedRevision) -> HistoryRetention {
-    if args.get(&COMPACT) {
+fn options(args: &ParsedArguments, resolved: &ResolvedRevision) -> RestoreOptions {
+    let history = if args.get(&COMPACT) {
         HistoryRetention::From(resolved.revision)
     } else {
         HistoryRetention::Uncompacted
-    }
+    };
+    RestoreOptions { history, allows_no_auth: args.get(&ALLOW_NO_AUTH) }
 }
 
 /// Formats an error from a restore to `path`.
@@ -125,12 +128,11 @@ fn into_file(
     let (resolved, restored) = with_progress_bar(|progress| {
         with_backup(args, async |backup| {
             let resolved = revision_spec.resolve(&backup).await?;
-            let history = history(args, &resolved);
             let restored = restore_snapshot(
                 &backup,
                 &resolved.timeline,
                 resolved.revision,
-                history,
+                options(args, &resolved),
                 file,
                 progress,
             )
@@ -171,12 +173,11 @@ fn into_directory(
             let bump =
                 bump::choose(requested_bump, &backup, resolved.revision, plan.members.len())?;
             plan.bump_revision = Some(bump).filter(|bump| *bump > 0);
-            let history = history(args, &resolved);
             let restored = restore(
                 &backup,
                 &resolved.timeline,
                 resolved.revision,
-                history,
+                options(args, &resolved),
                 &plan,
                 server,
                 progress,
@@ -247,7 +248,7 @@ fn into_cluster(
     keys: KeyRange,
 ) -> Result<String, Failure> {
     if let Some(name) = first_specified(args, &DIRECTORY_FLAGS)
-        .or(first_specified(args, &[SNAPSHOT.spec, COMPACT.spec]))
+        .or(first_specified(args, &[SNAPSHOT.spec, COMPACT.spec, ALLOW_NO_AUTH.spec]))
     {
         let text = format!(
             "--{name} applies only to a data directory, but --prefix and --only-key restore into a running cluster"
