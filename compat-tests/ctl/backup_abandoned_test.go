@@ -269,6 +269,8 @@ func TestBackupFindsAVolumeFromBeforeARestoredClustersFirstBase(t *testing.T) {
 	afterAnotherRestore := b.copied(t)
 	afterAnotherRestore.visit(t, afterAnotherRestore.restored(t))
 	afterAnotherRestore.must(t, "status")
+	afterAnotherRestore.must(t, "prune", "--keep-hourly", "0", "--keep-daily", "0")
+	require.Len(t, afterAnotherRestore.timelines(t), 1)
 
 	overtaken := b.copied(t)
 	returned := caseOn(t, harness.Start(t, harness.Etched, "--data-dir", outdated))
@@ -279,6 +281,31 @@ func TestBackupFindsAVolumeFromBeforeARestoredClustersFirstBase(t *testing.T) {
 	putNumbered(returned, "new", 10)
 	overtaken.visit(t, returned)
 	overtaken.refuses(t, lostData, "status")
+}
+
+func TestBackupFindsAnOutdatedVolumeAfterARestoreThatContinuedTheTimeline(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	b, first := inFolder(t), sourceOf(t, harness.Etched)
+	balancer := laggingBalancerTo(t, first)
+	running := b.started(t, balancer.url)
+	b.stores(t, putNumbered(first, "old", 20))
+	data, outdated := filepath.Join(t.TempDir(), "data"), filepath.Join(t.TempDir(), "data")
+	b.must(t, "restore", append([]string{"--data-dir", data, "--bump-revision", "0"}, singleMember...)...)
+	restored := caseOn(t, harness.Start(t, harness.Etched, "--data-dir", data))
+	balancer.switchTo(restored)
+	first.Server.Kill()
+	b.stores(t, putNumbered(restored, "copied", 3))
+	stop(t, running)
+	restored.Server.Stop(t)
+	require.NoError(t, exec.Command("cp", "-a", data, outdated).Run())
+	restored.Server.Restart(t)
+	putNumbered(caseOn(t, restored.Server), "lost", 3)
+	b.visit(t, restored)
+	require.Len(t, b.timelines(t), 1)
+	require.Len(t, b.objects(t, "notes/restored-*"), 1)
+	b.visit(t, caseOn(t, harness.Start(t, harness.Etched, "--data-dir", outdated)))
+	b.refuses(t, lostData, "status")
 }
 
 func TestBackupReportsNoLossAfterEtcdutlRestoresALaterSnapshotOfARestoredCluster(t *testing.T) {

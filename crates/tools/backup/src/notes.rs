@@ -28,8 +28,8 @@ pub(crate) enum Note {
     Abandoned,
     /// The cluster left this timeline without a loss, or the loss was resolved. `Abandoned` takes precedence.
     Released,
-    /// A restore created this timeline's cluster, which had this raft term when the timeline began.
-    Restored { term: u64 },
+    /// A restore created a cluster with this timeline's cluster ID. The backup first saw it at this term and revision.
+    Restored { term: u64, revision: i64 },
 }
 
 impl fmt::Display for Note {
@@ -43,7 +43,7 @@ impl fmt::Display for Note {
             Self::Base(base) => write!(f, "base-{base}"),
             Self::Abandoned => f.write_str("abandoned.zst"),
             Self::Released => f.write_str("released.zst"),
-            Self::Restored { term } => write!(f, "restored-{term}.zst"),
+            Self::Restored { term, revision } => write!(f, "restored-{term}-{revision}.zst"),
         }
     }
 }
@@ -55,7 +55,9 @@ impl Note {
         Some(match (kind, rest.split_once('-')) {
             ("abandoned", None) if rest.is_empty() => Self::Abandoned,
             ("released", None) if rest.is_empty() => Self::Released,
-            ("restored", None) => Self::Restored { term: rest.parse().ok()? },
+            ("restored", Some((term, revision))) => {
+                Self::Restored { term: term.parse().ok()?, revision: main_revision(revision)? }
+            }
             ("pruned", None) => Self::Pruned(main_revision(rest)?),
             ("skipped", Some((first, last))) => {
                 Self::Skipped { first: first.parse().ok()?, last: main_revision(last)? }
@@ -90,10 +92,6 @@ impl Note {
 
     pub(crate) fn base(self) -> Option<Base> {
         if let Self::Base(base) = self { Some(base) } else { None }
-    }
-
-    pub(crate) fn restored_term(self) -> Option<u64> {
-        if let Self::Restored { term } = self { Some(term) } else { None }
     }
 
     pub(crate) fn is_stored(self) -> bool {
@@ -163,7 +161,7 @@ mod tests {
             ("stored-3-9.zst", Note::Stored { first: 3, last: 9 }),
             ("abandoned.zst", Note::Abandoned),
             ("released.zst", Note::Released),
-            ("restored-1002.zst", Note::Restored { term: 1002 }),
+            ("restored-1002-9.zst", Note::Restored { term: 1002, revision: 9 }),
         ] {
             assert_eq!((Note::parse(name), &*note.to_string()), (Some(note), name));
         }

@@ -421,6 +421,10 @@ impl<'t> BackupRunner<'t> {
             active.writer.set_clock(initial.time);
             self.tasks.on_clock_step(active);
         }
+        match origin::record_restore(&self.repository, active.timeline, &session, &initial).await {
+            Err(RunError::Backup(_)) => self.metrics.errors.add(1),
+            recorded => recorded?,
+        }
         active.load_key_hashes(&session).await?;
         // Missing key hashes indicate a gap. Record it now, because a base may be stored before the watch reports the
         // gap. A failure is only counted, so that a full disk cannot prevent `prune` from starting.

@@ -8,7 +8,7 @@ use etched_mvcc::Revision;
 use super::RunError;
 use super::active_timeline::ActiveTimeline;
 use super::bases::BaseScheduler;
-use super::origin::{judge_earlier, record_restore, release_returned};
+use super::origin::{inherit_restores, judge_earlier, release_returned};
 use super::small_pieces::SmallPieces;
 use etched_keys::KeyRange;
 
@@ -183,11 +183,11 @@ pub(super) async fn open(
             }
             report.report_abandoned(&judge_earlier(&backup, session, now).await?);
             name = backup.next_name(name.cluster);
+            inherit_restores(&backup, name).await?;
             report.warn_on_note_error(backup.record_missing_timelines(name, now.time).await);
             report.warn_on_note_error(backup.record_timeline_start(name, now.time).await);
         }
     }
-    record_restore(repository, name, session, now).await?;
     let writer =
         Writer::new(repository.clone(), name, Revision::start_of(now.revision + 1), now.time);
     Ok(ActiveTimeline::new(name, writer, now))

@@ -40,8 +40,9 @@ pub(super) async fn judge_earlier(
     let log_start = log_start(session, now).await?;
     let mut lost = Vec::new();
     // A restore deliberately discards what came after its source. Whatever the source had lost is still lost.
-    let mut is_discarded =
-        is_restored(now, log_start) && !may_be_old_volume(backup, now, log_start).await?;
+    let mut is_discarded = is_restored(now, log_start)
+        && !known_restores(backup, now.cluster_id)
+            .any(|note| may_be_same_restore(note, now, log_start));
     for timeline in candidates.iter().rev() {
         let fingerprint = last_fingerprint(backup, timeline).await?;
         let is_held = holds(session, now, fingerprint.as_ref()).await?;
@@ -91,17 +92,37 @@ fn abandoned(backup: &Backup) -> Vec<&Timeline> {
     backup.abandoned().into_iter().filter_map(|old| find(old.name)).collect()
 }
 
-/// Notes that a restore created the cluster of a new timeline, if that is so.
+/// Notes that a restore created the cluster, if that is so and not yet known. A restore of the latest state continues its
+/// timeline, so a timeline can have several of these notes.
 pub(super) async fn record_restore(
     repository: &Repository,
     name: TimelineName,
     session: &Session,
     now: &Observation,
 ) -> Result<(), RunError> {
-    if is_restored(now, log_start(session, now).await?) {
-        Note::Restored { term: now.raft_term }.store(repository, name).await?;
+    let log_start = log_start(session, now).await?;
+    let is_same = |note| may_be_same_restore(note, now, log_start);
+    if is_restored(now, log_start) && !Note::list(repository, name).await?.into_iter().any(is_same)
+    {
+        Note::Restored { term: now.raft_term, revision: now.revision }
+            .store(repository, name)
+            .await?;
     }
     Ok(())
+}
+
+/// Copies the notes of earlier restores to a new timeline, so that they outlast the pruning of their own timelines.
+pub(super) async fn inherit_restores(backup: &Backup, name: TimelineName) -> Result<(), Error> {
+    for note in known_restores(backup, name.cluster) {
+        note.store(backup.repository(), name).await?;
+    }
+    Ok(())
+}
+
+fn known_restores(backup: &Backup, cluster: u64) -> impl Iterator<Item = Note> {
+    let last = backup.timelines.iter().rfind(|timeline| timeline.name.cluster == cluster);
+    let notes = last.into_iter().flat_map(|timeline| timeline.notes.iter().copied());
+    notes.filter(|note| matches!(note, Note::Restored { .. }))
 }
 
 /// Returns the lowest revision at which the cluster's raft log can have begun. Each later revision took one entry.
@@ -116,27 +137,11 @@ const fn is_restored(now: &Observation, log_start: i64) -> bool {
     now.raft_term > RESTORED_TERM_MIN || log_start > 1
 }
 
-/// Whether the cluster may have the raft log of a restore that the backup has seen before, rather than that of a new
-/// one. A repeated restore of the same data cannot be told from a volume that was copied just after the first.
-async fn may_be_old_volume(
-    backup: &Backup,
-    now: &Observation,
-    log_start: i64,
-) -> Result<bool, Error> {
-    for timeline in backup.timelines.iter().filter(|old| old.name.cluster == now.cluster_id) {
-        if timeline.bases.first().is_none_or(|base| base.revision < log_start) {
-            continue;
-        }
-        let last_term = last_fingerprint(backup, timeline).await?.map_or(0, |last| last.raft_term);
-        // Many elections also give a cluster the term of a restore.
-        let first_term = timeline.notes.iter().find_map(|note| note.restored_term());
-        let first_term = first_term.or((last_term > RESTORED_TERM_MIN).then_some(last_term));
-        let nearest = first_term.map(|first| now.raft_term.clamp(first, last_term.max(first)));
-        if nearest.is_some_and(|term| term.abs_diff(now.raft_term) < RESTORED_TERM_MIN / 2) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+/// Whether the cluster may have the raft log of a noted restore, rather than that of a new one. A repeated restore of the
+/// same data cannot be told from a volume that was copied just after the first.
+const fn may_be_same_restore(note: Note, now: &Observation, log_start: i64) -> bool {
+    matches!(note, Note::Restored { term, revision }
+        if log_start <= revision && term.abs_diff(now.raft_term) < RESTORED_TERM_MIN / 2)
 }
 
 /// Whether the restored data may come from `timeline`. A restored key that is newer than its end proves the opposite.
