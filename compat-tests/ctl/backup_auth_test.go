@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"etched.local/compat-tests/support/harness"
@@ -31,6 +32,16 @@ func requireAuthentication(t *testing.T, server *harness.Server, key, password s
 	_, err := harness.ClientOf(t, server).Get(t.Context(), key)
 	require.ErrorIs(t, err, rpctypes.ErrUserEmpty)
 	require.Contains(t, harness.RunTool(t, "etcdctl", "get", key, "--user=root:"+password, "--endpoints", server.URL()), "value")
+}
+
+// sourceWithCertificates starts a server that also has a TLS port, and returns its URL and the flags of root's certificate.
+func sourceWithCertificates(t *testing.T, kind harness.Kind) (*Case, []string) {
+	t.Helper()
+	ca, secure := harness.NewAuthority(t), "https://"+harness.FreePort(t)
+	server, root := ca.Sign(t, "server", "127.0.0.1"), ca.Sign(t, "root")
+	src := sourceOf(t, kind, "--listen-client-urls=http://<client>,"+secure, "--cert-file", server.CertFile,
+		"--key-file", server.KeyFile, "--trusted-ca-file", ca.File, "--client-cert-auth")
+	return src, []string{secure, "--cacert", ca.File, "--cert", root.CertFile, "--key", root.KeyFile}
 }
 
 // keepOnly removes the objects that fit a pattern, except the given ones.
@@ -66,17 +77,14 @@ func TestARestoreKeepsAuthenticationThatItsBaseLacks(t *testing.T) {
 
 func TestARestoreRefusesToOpenKeysIfTheBackupLacksRoot(t *testing.T) {
 	t.Parallel()
-	ca := harness.NewAuthority(t)
-	serverCert, root := ca.Sign(t, "server", "127.0.0.1"), ca.Sign(t, "root")
 	for _, login := range []string{"password", "certificate", "none"} {
 		t.Run(login, func(t *testing.T) {
 			harness.EachKind(t, []harness.Kind{harness.Etcd, harness.Etched}, func(t *testing.T, kind harness.Kind) {
-				b, secure := inFolder(t), "https://"+harness.FreePort(t)
-				src := sourceOf(t, kind, "--listen-client-urls=http://<client>,"+secure, "--cert-file", serverCert.CertFile,
-					"--key-file", serverCert.KeyFile, "--trusted-ca-file", ca.File, "--client-cert-auth")
+				b := inFolder(t)
+				src, asRoot := sourceWithCertificates(t, kind)
 				args := map[string][]string{
 					"password":    {src.Server.URL(), "--user=root:secret"},
-					"certificate": {secure, "--cacert", ca.File, "--cert", root.CertFile, "--key", root.KeyFile},
+					"certificate": asRoot,
 					"none":        {src.Server.URL()},
 				}[login]
 				running := b.started(t, args[0], args[1:]...)
@@ -146,14 +154,41 @@ func TestARestoreTakesRootFromALaterBaseAndCanUndoAuthEnable(t *testing.T) {
 		running.signal(syscall.SIGSTOP)
 		enableThreeUsers(src)
 		running.signal(syscall.SIGCONT)
-		b.storesStates(t, 2)
-		// The next base has other users than any state before this revision.
+		running.says("stored a base", 2)
+		matching := filepath.Base(b.objects(t, "bases/*")[1])
 		putAsRoot(src, "secret")
 		harness.RunTool(t, "etcdctl", "role", "add", "later", "--user=root:secret", "--endpoints", src.Server.URL())
 		putAsRoot(src, "later")
 		b.stores(t, 4)
 		stop(t, running)
+		b.remove(t, "*/*"+matching)
 		requireAuthentication(t, b.restored(t, "--revision", "3").Server, "secret", "secret")
 		require.Equal(t, "1", storedValue(b.restored(t, "--at", before), "last"))
+	})
+}
+
+func TestABackupWithACertificateNoticesAuthEnableOnAnIdleClusterWithoutGrowingItsLog(t *testing.T) {
+	harness.EachKind(t, []harness.Kind{harness.Etcd, harness.Etched}, func(t *testing.T, kind harness.Kind) {
+		b, metrics := inFolder(t), harness.FreePort(t)
+		src, asRoot := sourceWithCertificates(t, kind)
+		src.Put("old", "value")
+		running := b.started(t, asRoot[0], append(asRoot[1:], "--metrics-addr", metrics)...)
+		b.storesStates(t, 1)
+		index := func() uint64 {
+			status, err := src.Maintenance.Status(t.Context(), &pb.StatusRequest{})
+			require.NoError(t, err)
+			return status.RaftIndex
+		}
+		first, since := index(), backupMetric(t, metrics, "stored_until_seconds")
+		harness.Within(t, patience, "six idle seconds", func() bool { return backupMetric(t, metrics, "stored_until_seconds") > since+6 })
+		require.LessOrEqual(t, index()-first, uint64(3))
+
+		enableThreeUsers(src)
+		enabled := time.Now()
+		running.says("stored a base", 2)
+		require.Less(t, time.Since(enabled), 15*time.Second, "it has waited for its next poll of the users")
+		running.signal(syscall.SIGKILL)
+		running.wait()
+		requireAuthentication(t, b.restored(t).Server, "old", "secret")
 	})
 }

@@ -191,7 +191,8 @@ func (b backups) restoresTo(t *testing.T, seed int64, told toldHash) bool {
 	t.Helper()
 	data := filepath.Join(t.TempDir(), "data")
 	defer os.RemoveAll(data)
-	b.must(t, "restore", "--revision", fmt.Sprint(told.revision), "--data-dir", data, "--bump-revision", "0",
+	// A round can compact its first protected revisions before any base has the user root.
+	b.must(t, "restore", "--revision", fmt.Sprint(told.revision), "--data-dir", data, "--bump-revision", "0", "--allow-no-auth",
 		"--initial-cluster", "default="+harness.AdvertisedPeer, "--initial-advertise-peer-urls", harness.AdvertisedPeer)
 	server := harness.Start(t, harness.Etched, "--data-dir", data)
 	defer server.Kill()

@@ -63,7 +63,7 @@ pub enum Error {
     #[error("the backup has no timeline {0:?}")]
     NoTimeline(String),
     #[error(
-        "revision {0} may have keys that authentication protected, but no usable base has its user root; to let every client read and write the restored keys, run \"backup restore\" with --allow-no-auth"
+        "revision {0} may have keys that authentication protected, but no usable base has its user root; wait for the next base, choose an earlier revision, or run \"backup restore\" with --allow-no-auth, which lets every client read and write the restored keys"
     )]
     NoRoot(i64),
     #[error("the backup has no base yet")]

@@ -216,6 +216,18 @@ impl Session {
         Ok(self.channel.status().await?.into())
     }
 
+    /// Observes the cluster unless its raft log still ends at `index`, because an observation adds an entry. Also returns
+    /// the index after that entry.
+    pub(crate) async fn observe_after(
+        &self,
+        index: Option<u64>,
+    ) -> Result<Option<(Observation, u64)>, ClusterError> {
+        if index.is_some() && index == Some(self.revision_and_raft_index().await?.1) {
+            return Ok(None);
+        }
+        Ok(Some((self.observe().await?, self.revision_and_raft_index().await?.1)))
+    }
+
     /// Returns the connected member's `HashKV` at a revision, where 0 means its current revision.
     pub(crate) async fn hash(&self, revision: i64) -> Result<KvHash, Status> {
         let request = pb::HashKvRequest { revision };

@@ -50,6 +50,8 @@ pub(super) struct ActiveTimeline {
     /// The number of consecutive reads of the key hashes that a compaction has interrupted.
     overtaken: u32,
     leases: LeaseTtlCache,
+    /// The cluster's raft index after the last check for authentication.
+    checked_index: Option<u64>,
     /// The last note written by [`store_end_note`](Self::store_end_note).
     noted: Option<Note>,
     /// When the last piece was stored, or `None` if the next piece must be stored without delay.
@@ -73,6 +75,7 @@ impl ActiveTimeline {
             raft_term: at.raft_term,
             overtaken: 0,
             leases: LeaseTtlCache::default(),
+            checked_index: None,
             noted: None,
             saved_at: None,
             lagging: (0, 0),
@@ -242,16 +245,20 @@ impl ActiveTimeline {
         self.store().await
     }
 
-    /// Asks for what the buffered changes lack: the TTLs of their leases, and whether authentication was enabled before
-    /// them. A watch continues across `auth enable` without reporting it.
+    /// Asks for what a watch does not report: the TTLs of leases, and whether authentication was enabled.
     async fn look_up(&mut self, session: &Session) {
-        let is_unchecked = !self.writer.has_auth() && self.writer.maybe_protected().is_some();
-        let check =
-            OptionFuture::from(is_unchecked.then(|| timeout(LOOKUP_TIMEOUT, session.observe())));
+        let is_idle = !self.writer.has_changes();
+        let is_unchecked =
+            !self.writer.has_auth() && (is_idle || self.writer.maybe_protected().is_some());
+        let request = session.observe_after(self.checked_index.filter(|_| is_idle));
+        let check = OptionFuture::from(is_unchecked.then(|| timeout(LOOKUP_TIMEOUT, request)));
         match tokio::join!(check, self.leases.add(&mut self.writer, session)).0 {
-            Some(Ok(Ok(now))) => self.writer.record_auth(now.auth.enabled, now.revision),
+            Some(Ok(Ok(Some((now, index))))) => {
+                self.writer.record_auth(now.auth.enabled, now.revision);
+                self.checked_index = Some(index);
+            }
             Some(Ok(Err(error))) => self.record_error(&error),
-            // Store the changes anyway. If the cluster is lost, this is their only copy.
+            // Without an answer, store the changes anyway. If the cluster is lost, this is their only copy.
             _ => {}
         }
     }
@@ -288,7 +295,12 @@ impl ActiveTimeline {
     pub(super) async fn add_state(&mut self, state: State) -> Result<(), Error> {
         self.raft_term = self.raft_term.max(state.raft_term);
         self.bases.auth = state.auth;
-        self.writer.record_auth(state.auth.is_some_and(|auth| auth.enabled), state.revision);
+        let is_enabled = state.auth.is_some_and(|auth| auth.enabled);
+        self.writer.record_auth(is_enabled, state.revision);
+        if self.has_new_auth() {
+            // The last base may lack the user root, without which no protected revision can be restored.
+            self.bases.skip_pause();
+        }
         let State { revision, time, .. } = self.state;
         if (State { revision, time, ..state.clone() }) != self.state {
             self.writer.save_state(&state).await?;

@@ -102,6 +102,11 @@ impl BaseScheduler {
         self.not_before = self.not_before.filter(|_| !immediately);
     }
 
+    /// Lets the next base start as soon as it is due.
+    pub(super) fn skip_pause(&mut self) {
+        self.not_before = None;
+    }
+
     /// Returns whether a base is due, and if so marks it as running.
     pub(super) fn try_start(&mut self, now: Millis) -> bool {
         let can_start =
