@@ -358,14 +358,25 @@ func (r *restoreRun) switchOver(program string, staged []string) {
 
 // requireLatestWrites checks the other safe end of a rollback beside running members. A new leader cannot tell a cold
 // copy from a lagging member, and sends it the later writes. A member that knows that it has lost them then waits.
+// If most members do, the one that has the writes lacks a quorum.
 func (r *restoreRun) requireLatestWrites() {
+	var waiting int
+	var unexplained error
 	for _, m := range r.running() {
 		actual, err := m.state(harness.Deadline)
-		if err == nil {
+		switch {
+		case err == nil:
 			require.Equal(r.t, r.latest, actual.Data)
-		} else {
-			require.Contains(r.t, m.process.Log().String(), "may have them", err)
+		case strings.Contains(m.process.Log().String(), "may have them"):
+			waiting++
+		default:
+			require.True(r.t, m.process.Alive(), err)
+			unexplained = errors.Join(unexplained, err)
 		}
+	}
+	r.t.Logf("%d members wait", waiting)
+	if waiting <= len(r.running())/2 {
+		require.NoError(r.t, unexplained)
 	}
 }
 
